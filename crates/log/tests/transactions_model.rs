@@ -1,5 +1,6 @@
-//! Whatever batches, markers and verifications come in whatever order, the log takes and knows what a plain
-//! model says, also after a stop, a kill and a truncation, and with records deleted.
+//! Tests that the log accepts the same batches and tracks the same producer state as a simple model, for any
+//! order of batches, markers and verifications. This includes clean shutdowns, kills, truncations and deleted
+//! records.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +11,21 @@ use klamm_log::{Log, VerificationTicket};
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use proptest::prelude::*;
 
-/// What the model knows of a batch in the log.
+/// A batch in the model.
 #[derive(Clone, Debug)]
 enum Written {
     Data { id: i64, epoch: i16, sequence: i32, is_transactional: bool },
     Marker(Marker),
 }
 
-/// Told from all that was written, by one producer.
+/// The state of one producer, derived from everything that it has written.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Told {
-    /// None before the first batch.
+    /// `None` before the first batch.
     epoch: Option<i16>,
     coordinator_epoch: Option<i32>,
     open_since: Option<i64>,
-    /// Sequence and offset of the last five.
+    /// The sequence number and offset of each of the last five batches.
     last: Vec<(i32, i64)>,
 }
 
@@ -39,10 +40,11 @@ struct Asked {
 
 #[derive(Default)]
 struct PlainLog {
-    /// One record each.
+    /// The batches, each with one record.
     written: Vec<Written>,
     log_start: i64,
-    /// By producer, the first batch that is known: a start finds no repetition of those in files that are gone.
+    /// The offset of each producer's oldest tracked batch. After a restart, duplicates of batches in deleted
+    /// segments are not detected.
     known_from: BTreeMap<i64, i64>,
     asked: BTreeMap<(i64, i16), Asked>,
 }
@@ -149,7 +151,7 @@ impl PlainLog {
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// An epoch relative to the one that is known, a sequence relative to the next.
+    /// `epoch` is relative to the producer's current epoch, and `sequence` to its next sequence number.
     Append {
         id: i64,
         epoch: i16,
@@ -205,7 +207,8 @@ struct World {
     log: Option<Log>,
     model: PlainLog,
     tickets: Vec<(i64, i16, VerificationTicket)>,
-    /// Then a kill leaves the snapshots of what is flushed; else all is replayed.
+    /// If set, the log is flushed before a kill, so that its snapshots stay valid. Otherwise recovery replays
+    /// everything.
     deletes_records: bool,
 }
 
@@ -218,7 +221,7 @@ impl World {
         (self.model.told(id).epoch.unwrap_or(0) + relative).max(0)
     }
 
-    /// A sequence of before as a repetition, the next one, or one too far.
+    /// Returns an earlier sequence number (a duplicate), the next one, or one that leaves a gap.
     fn sequence(&self, id: i64, epoch: i16, relative: i32) -> i32 {
         let told = self.model.told(id);
         let next = told.last.last().filter(|_| told.epoch == Some(epoch)).map_or(0, |(last, _)| last + 1);
@@ -238,7 +241,7 @@ impl World {
                 let epoch = self.epoch(id, epoch);
                 let sequence = self.sequence(id, epoch, sequence);
                 let found = self.log().begin_verification(&claim(id, epoch, sequence, bumps_epoch), NOW);
-                if self.model.told(id).epoch.is_some_and(|known| epoch < known) {
+                if self.model.told(id).epoch.is_some_and(|current| epoch < current) {
                     assert_eq!(code(&found.unwrap_err()), "epoch");
                 } else if self.model.is_open(id, epoch) {
                     assert_eq!(found.unwrap(), None);
@@ -285,7 +288,7 @@ impl World {
             }
             Op::Truncate(share) => {
                 let to = self.model.written.len() * usize::from(share) / 255;
-                // Below, everything goes, and what was known with it.
+                // Truncating below this offset would remove everything, including the producer state.
                 let first = self.log().view().load().1[0].base_offset().0.max(self.model.log_start);
                 if to < self.model.written.len() && (first == 0 || to as i64 > first) {
                     self.log().truncate_to(Offset(to as i64), NOW).unwrap();
@@ -323,7 +326,7 @@ impl World {
                 let (mut log, _) = Log::open(open).unwrap();
                 log.assign_leader_epoch(EPOCH).unwrap();
                 self.log = Some(log);
-                // Who asked has gone with the log.
+                // Pending verifications do not survive a restart.
                 self.model.asked.clear();
                 self.tickets.clear();
                 self.note_known();
@@ -331,7 +334,8 @@ impl World {
         }
     }
 
-    /// A producer's last batch is known after a start too, and those before it that are still in the files.
+    /// Checks that the log still tracks each producer's last batch, and the earlier ones that remain in its
+    /// segments. Then updates the model to match.
     fn note_known(&mut self) {
         let log = self.log.as_ref().unwrap();
         let first_base = log.view().load().1[0].base_offset().0;
@@ -369,17 +373,17 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn the_log_takes_what_the_model_takes(
+    fn log_accepts_what_the_model_accepts(
         ops in proptest::collection::vec(op(), 1..60),
         deletes_records: bool,
     ) {
         let disk = MemoryDisk::new();
         let log = create(&disk, config());
         let model = PlainLog::default();
-        let mut world = World { disk, log: Some(log), model, tickets: Vec::new(), deletes_records };
+        let mut fixture = World { disk, log: Some(log), model, tickets: Vec::new(), deletes_records };
         for op in &ops {
-            world.apply(op);
-            world.check();
+            fixture.apply(op);
+            fixture.check();
         }
     }
 }

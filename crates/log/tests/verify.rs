@@ -1,5 +1,5 @@
-//! Bytes that changed on the disk below the recovery point: never served, never cut, and
-//! everything around them is readable.
+//! Tests of on-disk corruption below the recovery point. The corrupt bytes are never served or truncated, and
+//! the data around them stays readable.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use klamm_log::{
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, ValidatedBatch};
 
-/// Segments of five batches with two records each.
+/// Writes segments of five batches with two records each.
 fn filled(disk: &MemoryDisk) -> (Model, Vec<i64>) {
     let config = LogConfig { index_interval_bytes: 600, ..small_config() };
     let mut log = create(disk, config);
@@ -41,14 +41,14 @@ fn read_checked(
     view.read_checked(Offset(offset), view.limits().end, 1, true, found)
 }
 
-/// Reads every offset in turn; tells which are refused. What is served must be right.
+/// Reads every offset, checks the data that is served, and returns the offsets that are quarantined.
 fn readable(view: &PartitionView, model: &Model, found: &mut Vec<Corruption>) -> Vec<i64> {
     let mut refused = Vec::new();
     for batch in &model.batches {
         for offset in batch.header.base_offset.0..=batch.header.last_offset().0 {
             match read_checked(view, offset, found) {
                 Ok(region) => {
-                    let region = region.expect("below the end");
+                    let region = region.expect("the offset should be below the log end");
                     assert_eq!(region.read().unwrap(), batch.bytes, "offset {offset}");
                     assert!(region.is_checked());
                 }
@@ -63,7 +63,7 @@ fn readable(view: &PartitionView, model: &Model, found: &mut Vec<Corruption>) ->
     refused
 }
 
-/// The batches of the segment at `base`, with their positions.
+/// Returns the model index, byte range and offsets of each batch in the given segment.
 fn batches_at(
     model: &Model,
     bases: &[i64],
@@ -84,7 +84,7 @@ fn batches_at(
 }
 
 #[test]
-fn a_flipped_bit_in_a_stored_batch_loses_that_batch_and_no_other() {
+fn flipped_bit_quarantines_only_its_own_batch() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let mut causes = BTreeMap::<String, usize>::new();
@@ -92,7 +92,7 @@ fn a_flipped_bit_in_a_stored_batch_loses_that_batch_and_no_other() {
         let batches = batches_at(&model, &bases, segment);
         assert_eq!(batches.len(), 5);
         let (_, range, offsets) = &batches[place];
-        // Every bit that no CRC covers and every bit of the CRC, and some behind it.
+        // Flip every bit that the CRC does not cover, every bit of the CRC, and a sample of the later bits.
         let header = (0..21 * 8).map(|bit| (bit / 8, bit % 8));
         let rest = (21..range.len()).step_by(7).map(|byte| (byte, byte % 8));
         for (byte, bit) in header.chain(rest) {
@@ -115,21 +115,21 @@ fn a_flipped_bit_in_a_stored_batch_loses_that_batch_and_no_other() {
                 (offsets[0], *offsets.last().unwrap()),
                 "{what}"
             );
-            *causes.entry(bad.cause.split(' ').next().unwrap().to_owned()).or_default() += 1;
-            // Known by now: nothing is reported twice, nor cut.
+            *causes.entry(bad.cause.clone()).or_default() += 1;
+            // The corruption is already known, so it is not reported again. The file is not truncated.
             assert!(read_checked(&log.view(), offsets[0], &mut found).is_err());
             assert_eq!(found.len(), 1);
             let len = disk.metadata(&path).unwrap().len_bytes as usize;
             assert_eq!(len, batches.last().unwrap().1.end, "{what}");
         }
     }
-    for cause in ["a", "offset", "leader", "magic"] {
-        assert!(causes.contains_key(cause), "{causes:?}");
+    for expected in ["a wrong CRC", "base offset", "leader epoch", "magic"] {
+        assert!(causes.keys().any(|cause| cause.contains(expected)), "{causes:?}");
     }
 }
 
 #[test]
-fn a_check_in_passing_says_no_and_leaves_the_rest_to_who_may_block() {
+fn non_blocking_check_fails_and_leaves_quarantining_to_a_blocking_read() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     disk.tamper(&file(bases[1], ".log"), |bytes| bytes[100] ^= 4).unwrap();
@@ -137,7 +137,7 @@ fn a_check_in_passing_says_no_and_leaves_the_rest_to_who_may_block() {
     let view = log.view();
     let end = view.limits().end;
     let good = view.read(Offset(0), end, 1 << 20, true).unwrap().unwrap();
-    assert!(!good.is_checked(), "another process wrote it");
+    assert!(!good.is_checked(), "the data was written by another process");
     assert!(view.check(&good) && good.is_checked());
     let bad = view.read(Offset(bases[1]), end, 1 << 20, true).unwrap().unwrap();
     assert!(!view.check(&bad) && !bad.is_checked());
@@ -148,13 +148,13 @@ fn a_check_in_passing_says_no_and_leaves_the_rest_to_who_may_block() {
 }
 
 #[test]
-fn many_faults_in_one_segment_and_a_hole_of_garbage_lose_what_they_hit() {
+fn multiple_faults_in_a_segment_lose_only_the_affected_batches() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let batches = batches_at(&model, &bases, 1);
     disk.tamper(&file(bases[1], ".log"), |bytes| {
         bytes[batches[0].1.start + 70] ^= 1;
-        // From the middle of the third batch into the fourth: lengths and offsets are gone.
+        // Overwrite from inside the third batch into the fourth, destroying lengths and offsets.
         bytes[batches[2].1.start + 5..batches[3].1.start + 30].fill(0xA5);
         let last = batches.last().unwrap().1.clone();
         bytes[last].fill(0);
@@ -164,13 +164,13 @@ fn many_faults_in_one_segment_and_a_hole_of_garbage_lose_what_they_hit() {
     let mut found = Vec::new();
     let lost: Vec<i64> = [0, 2, 3, batches.len() - 1].iter().flat_map(|n| batches[*n].2.clone()).collect();
     assert_eq!(readable(&log.view(), &model, &mut found), lost);
-    // The garbage and the zeros behind it are one range: nothing good lies between.
+    // The garbage and the zeros after it form one range, because no valid batch is between them.
     assert_eq!(found.len(), 2, "{found:?}");
     assert!(readable(&log.view(), &model, &mut found) == lost && found.len() == 2);
 }
 
 #[test]
-fn a_gap_that_compaction_left_is_no_corruption() {
+fn compaction_gap_is_not_corruption() {
     let disk = MemoryDisk::new();
     let config = LogConfig { segment_bytes: 1 << 20, is_compacted: true, ..small_config() };
     let mut log = create(&disk, config.clone());
@@ -192,24 +192,24 @@ fn a_gap_that_compaction_left_is_no_corruption() {
     assert_eq!(found, []);
 }
 
-/// One record of 10 KB.
+/// Builds a batch with one 10 KB record.
 fn big(timestamp: i64) -> ValidatedBatch {
     let mut builder = BatchBuilder::new();
     builder.push(timestamp, None, Some(&[7; 10_000]), &[]);
     trusted_batch(builder.build()).unwrap()
 }
 
-/// What lies in memory.
+/// Performs a non-blocking read, which requires the data to be in memory.
 fn look(view: &PartitionView, offset: i64, bytes_max: u32) -> FileRegion {
     let up_to = view.limits().end;
     view.read_as(Patience::OnlyMemory, Offset(offset), up_to, bytes_max, true).unwrap().unwrap()
 }
 
 #[test]
-fn what_came_back_with_a_read_is_checked_by_who_reads_it() {
+fn data_loaded_by_readahead_is_verified_before_it_is_served() {
     let looks: [fn(&PartitionView); 3] = [
         |view| assert!(view.read(Offset(20), view.limits().end, 1, true).is_ok()),
-        // A read that is refused has the device begin as well.
+        // A non-blocking read that fails also starts device I/O.
         |view| assert!(view.read_as(Patience::OnlyMemory, Offset(20), view.limits().end, 1, true).is_err()),
         |view| assert!(view.offset_for_timestamp(20, view.limits().end).is_ok()),
     ];
@@ -220,20 +220,21 @@ fn what_came_back_with_a_read_is_checked_by_who_reads_it() {
             append(&mut log, &[big(n)])[0].as_ref().unwrap();
         }
         let view = log.view();
-        let (first, last) = (look(&view, 0, 1), look(&view, 39, 1));
-        assert!(first.is_checked() && last.is_checked(), "its own appends");
+        let first = look(&view, 0, 1);
+        let last = look(&view, 39, 1);
+        assert!(first.is_checked() && last.is_checked(), "data appended by this process should be checked");
         disk.evict(&file(0, ".log"));
         disk.tamper(&file(0, ".log"), |bytes| bytes[last.position as usize + 90] ^= 1).unwrap();
         look_at(&view);
-        // The kernel reads ahead.
+        // Simulate kernel readahead.
         last.read().unwrap();
-        assert!(first.is_checked() && !last.is_checked(), "look {number}");
+        assert!(first.is_checked() && !last.is_checked(), "lookup {number}");
         assert!(!view.check(&last));
     }
 }
 
 #[test]
-fn what_was_checked_is_not_read_again_until_it_was_seen_cold() {
+fn checked_data_is_not_verified_again_until_found_cold() {
     let disk = MemoryDisk::new();
     let config = LogConfig { segment_bytes: 64 << 20, ..LogConfig::default() };
     let mut log = create(&disk, config.clone());
@@ -242,17 +243,17 @@ fn what_was_checked_is_not_read_again_until_it_was_seen_cold() {
     }
     let view = log.view();
     let all = look(&view, 0, u32::MAX);
-    assert!(all.is_checked(), "its own appends");
-    // Seen cold in the middle: that part is looked at again, the rest is not.
+    assert!(all.is_checked(), "data appended by this process should be checked");
+    // Mark the middle as cold. Only that part needs to be verified again.
     let middle = look(&view, 10, 20_000);
     middle.forget_checked();
     assert!(!middle.is_checked() && !all.is_checked());
     assert!(look(&view, 0, 20_000).is_checked());
     assert!(view.check(&all) && all.is_checked() && middle.is_checked());
-    // Appends go on being known.
+    // New appends still count as checked.
     append(&mut log, &[big(40)])[0].as_ref().unwrap();
     assert!(look(&view, 40, u32::MAX).is_checked());
-    // Another process knows nothing of it, and flips in an unread place do not matter to others.
+    // After a restart nothing is checked, and a flipped bit in one batch does not affect reads of the others.
     log.close().unwrap();
     disk.tamper(&file(0, ".log"), |bytes| bytes[300_000] ^= 1).unwrap();
     let (log, _) = Log::open(open_with(&disk, config)).unwrap();
@@ -266,7 +267,7 @@ fn what_was_checked_is_not_read_again_until_it_was_seen_cold() {
 }
 
 #[test]
-fn a_region_ends_where_the_corrupt_range_begins() {
+fn region_ends_where_the_corrupt_range_begins() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let batches = batches_at(&model, &bases, 0);
@@ -284,7 +285,7 @@ fn a_region_ends_where_the_corrupt_range_begins() {
 }
 
 #[test]
-fn timestamps_are_not_looked_up_in_what_is_corrupt() {
+fn timestamp_lookup_fails_in_corrupt_data() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let batches = batches_at(&model, &bases, 1);
@@ -301,7 +302,7 @@ fn timestamps_are_not_looked_up_in_what_is_corrupt() {
 }
 
 #[test]
-fn a_whole_segment_is_checked_for_who_copies_it() {
+fn check_segment_verifies_an_entire_segment() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let batches = batches_at(&model, &bases, 2);
@@ -315,11 +316,11 @@ fn a_whole_segment_is_checked_for_who_copies_it() {
     assert_eq!(bad.len(), 1);
     assert_eq!(bad[0].position as usize, batches[1].1.start);
     assert_eq!(view.check_segment(&segments[2], &mut found).unwrap(), bad);
-    assert_eq!(found.len(), 1, "told once");
+    assert_eq!(found.len(), 1, "the corruption should be reported once");
 }
 
 #[test]
-fn who_may_not_wait_is_told_so_and_reads_nothing_that_lies_cold() {
+fn non_blocking_reads_of_cold_data_fail_without_disk_io() {
     let disk = MemoryDisk::new();
     let (model, bases) = filled(&disk);
     let log = open(&disk, model.end);
@@ -327,10 +328,13 @@ fn who_may_not_wait_is_told_so_and_reads_nothing_that_lies_cold() {
     let end = view.limits().end;
     let look = |offset: i64| view.read_as(Patience::OnlyMemory, Offset(offset), end, 1, true);
     let offset = bases[1] + 3;
-    assert!(look(offset).is_err_and(|error| error.is_wait()), "nobody has opened it");
+    assert!(look(offset).is_err_and(|error| error.is_wait()), "the file has not been opened yet");
     let region = read_checked(&view, offset, &mut Vec::new()).unwrap().unwrap();
     let listed = |patience| view.aborted_transactions_as(patience, Offset(offset), &region, end);
-    assert!(listed(Patience::OnlyMemory).is_err_and(|error| error.is_wait()), "nobody has read the lists");
+    assert!(
+        listed(Patience::OnlyMemory).is_err_and(|error| error.is_wait()),
+        "the transaction indexes have not been loaded yet"
+    );
     assert!(listed(Patience::Waits).unwrap().is_empty());
     disk.forbid_waits(true);
     assert!(listed(Patience::OnlyMemory).unwrap().is_empty());
@@ -342,7 +346,10 @@ fn who_may_not_wait_is_told_so_and_reads_nothing_that_lies_cold() {
         let _ = disk.take_journal();
         assert!(look(offset).is_err_and(|error| error.is_wait()), "{suffix}");
         let is_of_batches = |operation: &DiskOperation| matches!(operation, DiskOperation::Read { path, .. } if *path == file(bases[1], ".log"));
-        assert!(!disk.take_journal().iter().any(is_of_batches), "the device would have begun");
+        assert!(
+            !disk.take_journal().iter().any(is_of_batches),
+            "reading the log file would start device I/O"
+        );
         region.forget_checked();
         assert!(!view.check(&region) && !region.is_checked(), "{suffix}");
         disk.forbid_waits(false);

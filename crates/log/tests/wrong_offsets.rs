@@ -1,4 +1,5 @@
-//! No CRC covers a base offset: the batch that has a wrong one is blamed, not the good one behind it.
+//! The CRC does not cover a batch's base offset. These tests check that a wrong base offset is attributed to
+//! its own batch, and not to the valid batch after it.
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
@@ -6,7 +7,7 @@ use klamm_log::{AppendOrigin, Corruption, Log, LogConfig, ReadError, RecoveryRep
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::ValidatedBatch;
 
-/// A log of these batches, killed.
+/// The files of a log after a kill, and a model of its batches.
 struct Killed {
     disk: MemoryDisk,
     config: LogConfig,
@@ -31,15 +32,15 @@ fn one_segment(is_compacted: bool) -> LogConfig {
 }
 
 impl Killed {
-    /// Adds so much to the base offset of a batch in the segment that begins at `base`.
+    /// Adds `delta` to the base offset of the batch at `index`, in the segment that starts at `base`.
     fn move_batch(&self, base: i64, index: usize, by: u8) {
         let before = self.model.batches[..index].iter().filter(|one| one.header.base_offset.0 >= base);
         let position: usize = before.map(|one| one.bytes.len()).sum();
         self.disk.tamper(&file(base, ".log"), |bytes| bytes[position + 7] += by).unwrap();
     }
 
-    /// Only the batch at `index` is refused, whatever of the log is durable. A start looks at its segment
-    /// if that reaches to the recovery point.
+    /// Checks that only the batch at `index` is quarantined, for every recovery point after it. Startup scans
+    /// its segment only if that segment reaches the recovery point.
     fn check(&self, index: usize, segment_end: i64) {
         let ends = self.model.batches[index..].iter().map(|batch| batch.header.next_offset());
         for point in ends {
@@ -54,7 +55,7 @@ impl Killed {
                 ..open_with(&disk, self.config.clone())
             };
             let (log, report) = Log::open(clean).unwrap();
-            self.check_log(&log, &report, index, &format!("{what}, and after a clean stop"));
+            self.check_log(&log, &report, index, &format!("{what}, after a clean shutdown"));
         }
     }
 
@@ -79,7 +80,7 @@ impl Killed {
 }
 
 #[test]
-fn a_durable_batch_that_seems_to_reach_beyond_the_recovery_point_hides_nothing_behind_it() {
+fn batch_shifted_past_the_recovery_point_does_not_hide_later_batches() {
     for is_compacted in [false, true] {
         let killed = killed(one_segment(is_compacted), &[&[1], &[2, 2, 2, 2], &[3, 3], &[4]]);
         killed.move_batch(0, 1, 2);
@@ -87,9 +88,9 @@ fn a_durable_batch_that_seems_to_reach_beyond_the_recovery_point_hides_nothing_b
     }
 }
 
-/// The batch behind it lies below the recovery point itself, and what it claims ends behind that.
+/// The next batch is also below the recovery point, while the corrupt offsets end above it.
 #[test]
-fn a_durable_batch_that_seems_to_reach_over_several_others_hides_none_of_them() {
+fn batch_shifted_over_several_others_hides_none_of_them() {
     for by in [1, 2, 3, 4, 8] {
         let killed = killed(one_segment(false), &[&[1], &[2, 2, 2], &[3], &[4, 4, 4], &[5], &[6, 6]]);
         killed.move_batch(0, 1, by);
@@ -98,7 +99,7 @@ fn a_durable_batch_that_seems_to_reach_over_several_others_hides_none_of_them() 
 }
 
 #[test]
-fn the_last_batch_of_a_segment_is_held_against_the_next_segment() {
+fn last_batch_of_a_segment_is_checked_against_the_next_segment() {
     for is_compacted in [false, true] {
         let config = LogConfig { is_compacted, ..small_config() };
         let killed = killed(config, &[[1; 2].as_slice(); 10]);
@@ -108,18 +109,18 @@ fn the_last_batch_of_a_segment_is_held_against_the_next_segment() {
     }
 }
 
-/// The offset index names the moved batch, the time index ends before the one behind it.
+/// The offset index refers to the shifted batch, and the time index ends before the next batch.
 #[test]
-fn a_walk_begins_nowhere_that_no_header_confirms() {
+fn scan_starts_only_at_an_index_entry_confirmed_by_a_header() {
     let config = LogConfig { index_interval_bytes: 1, ..one_segment(false) };
     let killed = killed(config, &[&[1], &[2, 2], &[9, 9, 9], &[3], &[4, 4], &[5]]);
     killed.move_batch(0, 2, 4);
     killed.check(2, i64::MAX);
 }
 
-/// Compaction left a gap before a good batch; the one behind it is broken altogether.
+/// Compaction left a gap before a valid batch. The batch after that has both a wrong offset and a wrong CRC.
 #[test]
-fn a_broken_batch_whose_offset_goes_back_is_blamed_itself() {
+fn corrupt_batch_whose_offset_goes_backwards_is_the_one_quarantined() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, one_segment(true));
     let batches: Vec<ValidatedBatch> = [0, 10, 11, 12].into_iter().map(at).collect();

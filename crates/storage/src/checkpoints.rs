@@ -1,8 +1,8 @@
-//! Writes down how far each log is durable, so that recovery after a kill has little to scan.
+//! Periodically checkpoints how far each log is durable, so that recovery after a kill has little to scan.
 //!
-//! Rounds of the directories' flushers keep the durable ends close to the ends; here they reach the
-//! checkpoint files (`recovery-point-offset-checkpoint`, `log-start-offset-checkpoint`), and
-//! idle producers are forgotten. What it deliberately does not do: flush.
+//! The directory flushers keep each log's durable end close to its end offset. This task writes the offsets
+//! to `recovery-point-offset-checkpoint` and `log-start-offset-checkpoint`, and expires idle producers. It
+//! does not flush logs itself.
 
 use std::sync::Arc;
 
@@ -13,15 +13,16 @@ use crate::partition::Complaints;
 use crate::storage::Storage;
 use klamm_host::{Host, Pool};
 
-/// How often the recovery points are written down, where `log.flush.offset.checkpoint.interval.ms`
-/// does not ask for more often: Kafka's 60 s would leave much to scan.
+/// The longest interval between checkpoints. `log.flush.offset.checkpoint.interval.ms` can only shorten it,
+/// because Kafka's default of 60 s would leave too much to scan.
 const INTERVAL_MS_MAX: u64 = 1_000;
-/// No more often than this, whatever is asked for: a file is written and flushed each time.
+/// The shortest interval between checkpoints, regardless of the configuration. Each checkpoint writes and
+/// flushes a file.
 const INTERVAL_MS_MIN: u64 = 100;
-/// Kafka's default of `producer.id.expiration.check.interval.ms`.
+/// Kafka's default for `producer.id.expiration.check.interval.ms`.
 const EXPIRATION_INTERVAL_MS: u64 = 600_000;
 
-/// What the checkpoints will point at is easy to find for a recovery.
+/// Prepares the logs that have grown, so that recovery can start quickly at the checkpointed offsets.
 async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, complaints: &Arc<Complaints>) {
     let topics = storage.topics.load_full();
     let partitions = topics.topics().flat_map(|topic| topic.partitions.load().to_vec()).flatten();
@@ -29,17 +30,20 @@ async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, complaints: &Arc
     if grown.is_empty() {
         return;
     }
-    let (host, complaints) = (storage.host.clone(), complaints.clone());
-    // It writes files: not on a network worker.
+    let host = storage.host.clone();
+    let complaints = complaints.clone();
+    // This writes files, so it must not run on a network worker.
     let prepare = move || {
         for partition in grown {
-            let (of_job, complaints) = (host.clone(), complaints.clone());
+            let of_job = host.clone();
+            let complaints = complaints.clone();
             partition.in_turn(&host, move |log| {
-                // What one of them lacks, a thousand others do.
+                // Throttle the warning, because the same error is likely to affect thousands of partitions.
                 if let Err(error) = log.prepare_recovery_point()
                     && complaints.refused(of_job.mono())
                 {
-                    tracing::warn!(%error, "a restart after a kill will scan more");
+                    tracing::warn!(%error, "cannot prepare a recovery point; recovery after an unclean shutdown will take \
+                         longer");
                 }
             });
         }
@@ -47,7 +51,7 @@ async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, complaints: &Arc
     storage.host.offload(Pool::Flush, prepare).await;
 }
 
-/// Runs until the broker stops.
+/// Writes checkpoints and expires producers until the broker stops.
 pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
     let configured_ms = |name, default_ms| match storage.layers.load().integer(name) {
         Some(ms) => u64::try_from(ms).unwrap_or(0),
@@ -79,7 +83,7 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
         let dirs = storage.dirs.clone();
         if let Err(error) = storage.host.offload(Pool::Flush, move || dirs.checkpoint_flushed(&topics)).await
         {
-            tracing::error!(%error, "cannot write the checkpoints; a restart after a kill will scan more");
+            tracing::error!(%error, "cannot write the checkpoints; recovery after an unclean shutdown will take longer");
         }
     }
 }

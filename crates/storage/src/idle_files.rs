@@ -1,7 +1,9 @@
-//! Closes segment files that nobody needs, so that open files follow use and not the amount of data.
+//! Closes idle segment files, so that the number of open files depends on activity and not on the amount of
+//! data.
 //!
-//! Twice in [`INTERVAL_MS`] without an append or a read is idle. What it deliberately does not do:
-//! bound the number at one moment; that is what is used within a minute, and the system's limit.
+//! A file is idle if it was not appended to or read between two checks, which are [`INTERVAL_MS`] apart. This
+//! module does not cap the number of open files. That number is determined by the files used within the last
+//! minute, and by the operating system's limit.
 
 use std::sync::Arc;
 
@@ -10,10 +12,10 @@ use tokio::sync::watch;
 use crate::storage::Storage;
 use klamm_host::Host;
 
-/// How often every partition is looked at.
+/// The interval between checks of every partition.
 const INTERVAL_MS: u64 = 30_000;
 
-/// Runs until the broker stops.
+/// Closes idle files periodically until the broker stops.
 pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
     loop {
         let next = storage.host.mono().plus_ms(INTERVAL_MS);
@@ -23,7 +25,7 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
         }
         for topic in storage.topics.load_full().topics() {
             for partition in topic.partitions.load().iter().flatten() {
-                // In its turn: no append holds a handle that is let go of here.
+                // Take exclusive access to the log, so that no append is using a handle that is dropped here.
                 partition.with_log(&storage.host, |log| log.close_idle_files()).await;
             }
         }

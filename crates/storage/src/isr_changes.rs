@@ -1,4 +1,5 @@
-//! Partitions that are led here and whose ISR should change, on their way to who asks the controller.
+//! A queue of locally led partitions whose ISR should change. The task that sends the changes to the
+//! controller drains it.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,7 +7,7 @@ use tokio::sync::Notify;
 
 use crate::partition::Partition;
 
-/// Where they are left.
+/// The queue of partitions with a pending ISR change.
 #[derive(Default)]
 pub struct IsrChanges {
     due: Mutex<Vec<Arc<Partition>>>,
@@ -14,18 +15,18 @@ pub struct IsrChanges {
 }
 
 impl IsrChanges {
-    /// The ISR of `partition` should change.
+    /// Queues `partition` for an ISR change.
     pub fn leave(&self, partition: Arc<Partition>) {
-        self.due.lock().expect("nothing panics in here").push(partition);
+        self.due.lock().expect("mutex poisoned").push(partition);
         self.arrived.notify_one();
     }
 
-    /// What was left since the last time.
+    /// Removes and returns all queued partitions.
     pub fn take(&self) -> Vec<Arc<Partition>> {
-        std::mem::take(&mut *self.due.lock().expect("nothing panics in here"))
+        std::mem::take(&mut *self.due.lock().expect("mutex poisoned"))
     }
 
-    /// Returns once something has been left.
+    /// Waits until a partition has been queued.
     pub async fn arrived(&self) {
         self.arrived.notified().await;
     }

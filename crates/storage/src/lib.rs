@@ -1,10 +1,11 @@
-//! What one node stores: its partitions, the directories that they lie in, and the tasks that keep them.
+//! The storage of one node: its partitions, the log directories that hold them, and their maintenance tasks.
 //!
-//! Knows no client, no request and no controller. Who appends or reads brings a [`klamm_host::Host`]; what becomes of
-//! answers that wait is told by [`partition::acks::AppendOwner`].
+//! This crate has no knowledge of clients, requests or the controller. Callers that append or read supply a
+//! [`klamm_host::Host`], and receive delayed append results through [`partition::acks::AppendOwner`].
 //!
-//! **Invariant:** whatever happens to topics, directories and the process at the same time, what was acknowledged to
-//! a topic that lives is there once, and no directory is offline for nothing (`broker/src/simulation/histories.rs`).
+//! **Invariant:** whatever happens concurrently to topics, directories and the process, every record
+//! acknowledged for a topic that still exists is stored exactly once, and no directory goes offline without a
+//! cause (see `broker/src/simulation/histories.rs`).
 
 pub mod checkpoints;
 pub mod cleaner;

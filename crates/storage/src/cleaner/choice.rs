@@ -1,4 +1,5 @@
-//! Which log is cleaned next: of those that are due, the one with the largest dirty share. Pure.
+//! Pure logic for selecting the next log to clean: the one with the highest dirty ratio among those that are
+//! due.
 
 use klamm_log::cleaner::CleanableRange;
 
@@ -10,13 +11,13 @@ pub(super) struct Candidate {
     pub(crate) ratio_min: f64,
 }
 
-/// The place of the next one.
+/// Returns the index of the next candidate to clean.
 pub(super) fn filthiest(candidates: &[Candidate]) -> Option<usize> {
     let due = candidates.iter().enumerate().filter(|(_, one)| one.range.is_due(one.ratio_min));
     due.max_by(|(_, a), (_, b)| a.range.dirty_ratio().total_cmp(&b.range.dirty_ratio())).map(|(at, _)| at)
 }
 
-/// The largest dirty share of any, in percent.
+/// Returns the highest dirty ratio among the candidates, as a percentage.
 pub(super) fn max_dirty_percent(candidates: &[Candidate]) -> i64 {
     candidates.iter().map(|one| (one.range.dirty_ratio() * 100.0) as i64).max().unwrap_or(0)
 }
@@ -39,10 +40,14 @@ mod tests {
     }
 
     #[test]
-    fn the_filthiest_of_those_that_are_due_is_next() {
+    fn selects_the_dirtiest_log_that_is_due() {
         assert_eq!(filthiest(&[]), None);
         let clean = candidate(90, 10, 0);
-        assert_eq!(filthiest(&[clean, candidate(50, 50, 0)]), None, "the share must exceed the ratio");
+        assert_eq!(
+            filthiest(&[clean, candidate(50, 50, 0)]),
+            None,
+            "the dirty ratio must exceed the minimum"
+        );
         assert_eq!(filthiest(&[clean, candidate(40, 60, 0), candidate(30, 70, 0)]), Some(2));
         assert_eq!(filthiest(&[clean, candidate(90, 10, 1)]), Some(1), "overdue");
         assert_eq!(filthiest(&[candidate(90, 0, 1)]), None, "there is nothing to clean");

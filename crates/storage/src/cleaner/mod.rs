@@ -1,13 +1,12 @@
-//! Compacts logs in the background: chooses the filthiest, cleans it, notes how far.
+//! Background log compaction: selects the dirtiest log, cleans it, and checkpoints the progress.
 //!
-//! One task chooses, and starts at most `log.cleaner.threads` cleanings; each goes through its
-//! log in steps ([`klamm_log::cleaner`]) beside the appends, throttled, and takes the
-//! log's turn only to swap a group of segments. Settings are read anew at every turn.
-//! What it deliberately does not do: retention.
+//! One task selects logs and runs at most `log.cleaner.threads` cleanings at a time. Each cleaning processes
+//! its log in throttled steps (see [`klamm_log::cleaner`]) concurrently with appends, and takes exclusive
+//! access to the log only to swap a group of segments. The settings are reloaded on every iteration.
+//! Retention is handled elsewhere.
 //!
-//! **Invariants:** a log is cleaned by one task at a time; a log that cannot be cleaned is
-//! skipped and reported, once, and the others go on; the checkpoint is written behind the
-//! swaps that it speaks of.
+//! **Invariants:** only one task cleans a log at a time. A log that cannot be cleaned is reported once and
+//! skipped, without affecting the others. The checkpoint is written after the swaps that it covers.
 
 mod choice;
 mod settings;
@@ -29,40 +28,41 @@ use crate::storage::Storage;
 use crate::throttle::Throttle;
 use klamm_host::{Host, Pool};
 
-/// How long a log is left alone whose cleaning failed for want of space.
+/// How long to wait before retrying a log whose cleaning failed with a transient error, such as a full disk.
 const RETRY_MS: u64 = 60_000;
-/// What is read and written before the cleaner's task looks up: a hop to the pool and back takes about
-/// 40 us, the work itself a few milliseconds.
+/// The bytes read and written in one job on the blocking pool. The round trip to the pool takes about 40 µs,
+/// and the work itself a few milliseconds.
 const TURN_BYTES: u64 = 4 << 20;
-/// With a rate that is limited, less: so many turns a second.
+/// With a rate limit, jobs are made smaller so that this many run per second.
 const TURNS_PER_SECOND: f64 = 20.0;
 
 type Key = (TopicId, PartitionIndex);
 
-/// A log that was chosen.
+/// A log that was selected for cleaning.
 struct Chosen {
     topic: Arc<Topic>,
     partition: Arc<Partition>,
     range: CleanableRange,
 }
 
-/// How a cleaning ended.
+/// The result of cleaning one log.
 enum Outcome {
     Cleaned(Offset, CleanStats),
-    /// Stopped, deleted, moved, or changed meanwhile: it may be chosen again.
+    /// The broker is stopping, or the log was deleted, moved or changed during the cleaning. It may be
+    /// selected again.
     Abandoned,
     Failed(LogError),
 }
 
-/// What the choosing task knows.
+/// The state of the task that selects logs.
 #[derive(Default)]
 struct State {
     under_way: BTreeSet<Key>,
-    /// Not to be chosen before; `None` is never, until a restart.
+    /// When each failed log may be selected again. `None` means not until a restart.
     set_aside: BTreeMap<Key, Option<MonoMs>>,
 }
 
-/// Runs until the broker stops.
+/// Runs the cleaner until the broker stops.
 pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
     if !Settings::is_enabled(&storage.layers.load()) {
         return;
@@ -76,7 +76,9 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
             let Some(chosen) = choose(&storage, &mut state).await else { break };
             let key = (chosen.partition.topic_id, chosen.partition.index);
             state.under_way.insert(key);
-            let (storage_of_task, stop, throttle) = (storage.clone(), stop.clone(), throttle.clone());
+            let storage_of_task = storage.clone();
+            let stop = stop.clone();
+            let throttle = throttle.clone();
             let sender = sender.clone();
             storage.host.spawn("cleaner", async move {
                 let outcome = clean(&storage_of_task, &chosen, settings, &throttle, stop).await;
@@ -101,15 +103,17 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
     }
 }
 
-/// The next log to clean, if one is due.
+/// Returns the next log to clean, if any is due.
 async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut State) -> Option<Chosen> {
-    let (mono, now) = (storage.host.mono(), storage.host.wall());
+    let mono = storage.host.mono();
+    let now = storage.host.wall();
     storage.metrics.cleaner.note_run(mono);
     state.set_aside.retain(|_, until| until.is_none_or(|until| until > mono));
     let mut looked_at: Vec<(Arc<Topic>, Arc<Partition>)> = Vec::new();
     let mut known = BTreeSet::new();
     for topic in storage.topics.load().topics().filter(|topic| topic.config.load().cleanup_policy.compact) {
-        for partition in topic.partitions.load().iter().flatten().filter(|one| !one.is_offline()) {
+        for partition in topic.partitions.load().iter().flatten().filter(|partition| !partition.is_offline())
+        {
             let key = (partition.topic_id, partition.index);
             known.insert(key);
             if !state.under_way.contains(&key) && !state.set_aside.contains_key(&key) {
@@ -141,12 +145,12 @@ async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut State) -> Option
                 candidates.push(candidate);
                 owners.push((topic, partition));
             }
-            // Who reads where the log was just cut looks again later.
+            // The log was truncated during the read. The next iteration tries again.
             Err(klamm_log::ReadError::Truncated { .. }) => {}
             Err(error) => {
                 tracing::error!(
                     topic = %partition.topic, partition = %partition.index, %error,
-                    "this log cannot be compacted and is skipped until a restart"
+                    "this log cannot be compacted and is skipped until the broker restarts"
                 );
                 state.set_aside.insert((partition.topic_id, partition.index), None);
             }
@@ -160,7 +164,7 @@ async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut State) -> Option
     if candidates[at].range.is_checkpoint_invalid {
         tracing::warn!(
             topic = %partition.topic, partition = %partition.index,
-            "the cleaner's checkpoint does not lie in the log: all of it is taken as dirty"
+            "the cleaner checkpoint is outside the log's offset range; treating the entire log as dirty"
         );
     }
     Some(Chosen { topic, partition, range: candidates[at].range })
@@ -174,7 +178,8 @@ async fn clean<H: Host>(
     throttle: &Mutex<Throttle>,
     mut stop: watch::Receiver<bool>,
 ) -> Outcome {
-    let (host, partition) = (&storage.host, &chosen.partition);
+    let host = &storage.host;
+    let partition = &chosen.partition;
     let clean_settings = CleanSettings {
         map_bytes: settings.map_bytes,
         load_factor: settings.load_factor,
@@ -205,7 +210,7 @@ async fn clean<H: Host>(
             .await;
         cleaning = returned;
         let now = host.mono();
-        let until = throttle.lock().expect("nothing panics in here").note(io_bytes, rate, now);
+        let until = throttle.lock().expect("mutex poisoned").note(io_bytes, rate, now);
         if until > now {
             tokio::select! { biased;
                 _ = stop.wait_for(|stop| *stop) => {}
@@ -215,18 +220,20 @@ async fn clean<H: Host>(
         match step {
             Ok(Step::Working { .. }) => {}
             Ok(Step::Swap(group)) => {
-                let (dirs, of) = (storage.dirs.clone(), partition.clone());
+                let dirs = storage.dirs.clone();
+                let of = partition.clone();
                 let noted = host.offload(Pool::Flush, move || dirs.checkpoint_before_cleaning(&of)).await;
                 if let Err(error) = noted {
                     break Outcome::Failed(error);
                 }
                 let swap = move |log: &mut klamm_log::Log| log.replace_segments(&group);
                 match partition.with_log_aside(host, swap).await {
-                    // Deleted, or retention was there first.
+                    // The partition was deleted, or retention removed the segments first.
                     None | Some(Ok(None)) => break Outcome::Abandoned,
                     Some(Ok(Some(replaced))) => {
                         if let Err(error) = host.offload(Pool::Flush, move || replaced.remove()).await {
-                            tracing::warn!(%error, "a segment that was compacted keeps its space until a restart");
+                            tracing::warn!(%error, "cannot delete a segment replaced by compaction; its disk space is freed \
+                                 at the next restart");
                         }
                     }
                     Some(Err(error)) => {
@@ -237,7 +244,7 @@ async fn clean<H: Host>(
             }
             Ok(Step::Done(end)) => {
                 for path in cleaning.repaired() {
-                    tracing::warn!(path = %path.display(), "aborted transactions were not listed: listed anew");
+                    tracing::warn!(path = %path.display(), "rebuilt a transaction index that was missing aborted transactions");
                 }
                 return Outcome::Cleaned(end, cleaning.stats());
             }
@@ -246,12 +253,13 @@ async fn clean<H: Host>(
         }
     };
     if let Err(error) = host.offload(Pool::Flush, move || cleaning.abandon()).await {
-        tracing::debug!(%error, "what an abandoned cleaning wrote stays until the next one");
+        tracing::debug!(%error, "cannot delete the files of an abandoned cleaning; they remain until the next cleaning");
     }
     outcome
 }
 
-/// Steps until so many bytes were read and written, or something else is to be done; tells how many were.
+/// Runs steps until `bytes` bytes have been read and written, or a step needs the caller's action. Returns
+/// the number of bytes and the last step.
 fn turn(cleaning: &mut Cleaning, bytes: u64) -> (u64, Result<Step, LogError>) {
     let mut done = 0;
     loop {
@@ -267,7 +275,7 @@ fn turn(cleaning: &mut Cleaning, bytes: u64) -> (u64, Result<Step, LogError>) {
     }
 }
 
-/// Notes and tells what came out.
+/// Logs the outcome of a cleaning, and updates the metrics and the checkpoint.
 async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Outcome) -> Outcome {
     let Chosen { partition, range, .. } = chosen;
     match outcome {
@@ -280,7 +288,8 @@ async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Ou
                 read_records = stats.read_records, kept_records = stats.kept_records,
                 "compacted"
             );
-            let (dirs, of) = (storage.dirs.clone(), partition.clone());
+            let dirs = storage.dirs.clone();
+            let of = partition.clone();
             let noted = storage.host.offload(Pool::Flush, move || dirs.note_cleaned(&of, end)).await;
             match noted {
                 Ok(()) => Outcome::Cleaned(end, stats),
@@ -292,7 +301,8 @@ async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Ou
             }
         }
         Outcome::Failed(error) => {
-            // The files of a partition that was deleted or moved are elsewhere.
+            // The error is expected if the partition was deleted or moved, because its files are no longer at
+            // their old paths.
             let is_here = partition.with_log(&storage.host, |_| ()).await.is_some();
             if !is_here || partition.is_offline() {
                 return Outcome::Abandoned;
@@ -301,12 +311,13 @@ async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Ou
             if is_for_want_of_space(&error) {
                 tracing::warn!(
                     topic = %partition.topic, partition = %partition.index, %error,
-                    "no room to compact this log; it is tried again in a minute"
+                    "not enough disk space or other resources to compact this log; retrying in one \
+                     minute"
                 );
             } else {
                 tracing::error!(
                     topic = %partition.topic, partition = %partition.index, %error,
-                    "this log cannot be compacted and is skipped until a restart"
+                    "this log cannot be compacted and is skipped until the broker restarts"
                 );
             }
             Outcome::Failed(error)
@@ -315,7 +326,7 @@ async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Ou
     }
 }
 
-/// What may pass without anybody's doing at this log.
+/// Returns whether `error` may clear without any repair to this log, as a full disk may.
 fn is_for_want_of_space(error: &LogError) -> bool {
     matches!(error, LogError::Io { .. }) && !error.is_disk_failure()
 }

@@ -1,16 +1,16 @@
-//! The cleaner's own settings, as the layers of configuration have them now.
+//! The cleaner's settings, resolved from the current configuration layers.
 
 use klamm_cluster::config::{ConfigLayers, ConfigValue};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Settings {
-    /// `log.cleaner.threads`: logs cleaned at once.
+    /// `log.cleaner.threads`: the number of logs cleaned concurrently.
     pub threads: usize,
-    /// Memory of one cleaning's key map: its share of `log.cleaner.dedupe.buffer.size`.
+    /// The memory for one cleaning's key map, which is its share of `log.cleaner.dedupe.buffer.size`.
     pub(crate) map_bytes: u64,
     /// `log.cleaner.io.buffer.load.factor`.
     pub(crate) load_factor: f64,
-    /// Of one cleaning's two buffers each: its share of `log.cleaner.io.buffer.size`.
+    /// The size of each of a cleaning's two buffers, which is its share of `log.cleaner.io.buffer.size`.
     pub buffer_bytes: usize,
     /// `log.cleaner.io.max.bytes.per.second`.
     pub bytes_per_second: f64,
@@ -33,12 +33,12 @@ impl Settings {
             buffer_bytes: usize::try_from(integer("log.cleaner.io.buffer.size") / threads / 2)
                 .unwrap_or(usize::MAX),
             bytes_per_second: double("log.cleaner.io.max.bytes.per.second"),
-            // 0 would never pause.
+            // With a backoff of 0, the cleaner would never pause.
             backoff_ms: integer("log.cleaner.backoff.ms").max(1),
         }
     }
 
-    /// `log.cleaner.enable`, which Kafka reads at start too.
+    /// Returns `log.cleaner.enable`. As in Kafka, it is read only at startup.
     pub(super) fn is_enabled(layers: &ConfigLayers) -> bool {
         layers.value("log.cleaner.enable") != Some(ConfigValue::Boolean(false))
     }
@@ -50,7 +50,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn threads_share_the_memory() {
+    fn buffer_sizes_are_divided_among_threads() {
         let defaults = Settings::of(&ConfigLayers::default());
         assert_eq!((defaults.threads, defaults.map_bytes, defaults.buffer_bytes), (1, 128 << 20, 256 << 10));
         assert_eq!((defaults.backoff_ms, defaults.load_factor), (15_000, 0.9));

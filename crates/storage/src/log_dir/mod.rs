@@ -1,12 +1,12 @@
 //! The state of one log directory, shared by everything that writes to it.
 //!
-//! Whoever meets an error of the disk says so here: [`DirState::note`] for a write that failed, [`DirState::fail`]
-//! for a flush. What follows (closing the partitions, telling the controller) is the broker's
-//! (`broker/src/directories/watching.rs`), which is woken.
+//! Code that encounters a disk error reports it here: [`DirState::record_error`] for a failed write, and
+//! [`DirState::fail`] for a failed flush. A failure wakes the broker, which closes the partitions and
+//! notifies the controller (see `broker/src/directories/watching.rs`).
 //!
-//! **Invariants:** a directory goes offline once and stays so until a restart; the first reason is kept
-//! and logged once. What leaves nothing torn and may pass (a full disk, too many open files) does not take
-//! it offline (docs/adr/0010-full-disk.md).
+//! **Invariants:** a directory goes offline at most once and stays offline until a restart. The first cause
+//! is kept and logged once. A transient error that leaves no torn data, such as a full disk or too many open
+//! files, does not take the directory offline (see `docs/adr/0010-full-disk.md`).
 
 pub mod flusher;
 mod work_queue;
@@ -23,25 +23,26 @@ use flusher::DirFlusher;
 use klamm_host::DirPressure;
 use work_queue::WorkQueue;
 
-/// One log directory's health.
+/// The health of one log directory.
 pub struct DirState {
-    /// Where it is.
+    /// The directory's path.
     pub path: PathBuf,
-    /// Its identity, from `meta.properties`.
+    /// The directory ID from `meta.properties`.
     pub id: DirectoryId,
-    /// How slow its writes are.
+    /// Tracks how slow writes to this directory are.
     pub pressure: DirPressure,
     pub(crate) work_queue: WorkQueue,
     pub(crate) flusher: DirFlusher,
-    /// Room kept for a full disk.
+    /// The reserve file, whose space is released when the disk is full.
     pub reserve: Arc<Reserve>,
     failure: OnceLock<Arc<LogError>>,
-    /// A write has failed for lack of space since the last [`DirState::check_space`].
+    /// Whether a write has failed for lack of space since the last [`DirState::check_space`].
     was_refused: AtomicBool,
     is_full: AtomicBool,
-    /// The high watermark of a replicated partition has moved since the checkpoints were last written.
+    /// Whether the high watermark of a replicated partition has moved since the checkpoints were last
+    /// written.
     has_watermark_moved: AtomicBool,
-    /// Shared by all directories of a broker.
+    /// Notified when a directory fails. All directories of a broker share it.
     watch: Arc<Notify>,
 }
 
@@ -53,7 +54,8 @@ impl DirState {
         flusher: DirFlusher,
         reserve: Arc<Reserve>,
     ) -> Arc<Self> {
-        let (path, failure) = (path.to_owned(), OnceLock::new());
+        let path = path.to_owned();
+        let failure = OnceLock::new();
         Arc::new(Self {
             path,
             id,
@@ -69,30 +71,31 @@ impl DirState {
         })
     }
 
-    /// Why nothing here is read or written any more.
+    /// Returns the error that took the directory offline, if any.
     pub fn failure(&self) -> Option<&Arc<LogError>> {
         self.failure.get()
     }
 
-    /// True once it has failed: nothing here is read or written any more.
+    /// Returns whether the directory has failed. An offline directory is no longer read or written.
     pub fn is_offline(&self) -> bool {
         self.failure.get().is_some()
     }
 
-    /// Takes the directory offline: after a failed flush, whatever it said.
+    /// Takes the directory offline regardless of the kind of error. Call this after a failed flush.
     pub fn fail(&self, error: &LogError) {
         let poisoned = LogError::Poisoned { path: self.path.clone(), reason: error.to_string() };
         if self.failure.set(Arc::new(poisoned)).is_ok() {
             tracing::error!(
                 directory = %self.path.display(), %error,
-                "this log directory has failed and is offline; the others go on. Look at the disk, then restart"
+                "this log directory has failed and is offline; other directories are unaffected. \
+                 Check the disk, then restart the broker"
             );
             self.watch.notify_one();
         }
     }
 
-    /// Takes the directory offline if `error` tells of a broken disk or of files in an unknown state. A full disk is noted
-    /// for [`DirState::check_space`].
+    /// Takes the directory offline if `error` indicates a broken disk or files in an unknown state. A full
+    /// disk is only recorded for [`DirState::check_space`].
     pub fn note(&self, error: &LogError) {
         if error.is_disk_failure() {
             self.fail(error);
@@ -101,17 +104,17 @@ impl DirState {
         }
     }
 
-    /// True from a write that found the disk full until the disk has spare space again.
+    /// Returns `true` from the time a write finds the disk full until the disk has spare space again.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// True if [`DirState::check_space`] has something to find out.
+    /// Returns whether [`DirState::check_space`] needs to run.
     pub fn may_be_full(&self) -> bool {
         !self.is_offline() && (self.is_full() || self.was_refused.load(Ordering::Relaxed))
     }
 
-    /// Updates [`DirState::is_full`], and returns true if it changed. This blocks.
+    /// Updates [`DirState::is_full`], and returns `true` if it changed. This call blocks.
     pub fn check_space(&self) -> bool {
         self.was_refused.store(false, Ordering::Relaxed);
         let is_full = !self.reserve.has_spare_space();
