@@ -1,6 +1,6 @@
-//! The host that users run: tokio's scheduler and sockets, the machine's clocks and disk.
+//! The production host, which uses tokio's scheduler and sockets and the machine's clocks and disk.
 //!
-//! The only module that may name tokio's tasks and timers and the machine's clocks.
+//! This is the only module that may use tokio's tasks and timers and the system clocks directly.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -24,36 +24,38 @@ use crate::host::{Host, Pool};
 use crate::pressure::DirPressure;
 use crate::socket::{TcpListener, TcpTransport};
 
-/// Cold reads at once. They have tokio's threads (512) in common with flushes: however many read from a slow
-/// disk, a flush finds one. And they share the device with it, which needs no more to be busy.
+/// The maximum number of concurrent cold reads. They share tokio's 512 blocking threads with flushes, so the
+/// limit ensures that a flush finds a thread however many clients read from a slow disk. They also share the
+/// device with flushes, and this many reads are enough to keep it busy.
 const COLD_READS_MAX: usize = 32;
 
-/// Runs on a multi-threaded tokio runtime, which must be entered when it is made.
+/// The real [`Host`]. It runs on a multi-threaded tokio runtime, which must be entered when the host is
+/// created.
 #[derive(Clone)]
 pub struct RealHost {
     started: Instant,
     disk: Arc<dyn Disk>,
     cold_reads: Arc<Semaphore>,
-    /// More than cores would only take them from the network workers.
+    /// Limits CPU-bound jobs to the number of cores. More would only take CPU time from the network workers.
     computing: Arc<Semaphore>,
 }
 
 impl RealHost {
-    /// A host whose monotonic clock starts now.
+    /// Creates a host whose monotonic clock starts now.
     #[must_use]
     pub fn new() -> Self {
         Self::on(Arc::new(RealDisk))
     }
 
-    /// The two ends of a connection that nobody else can reach.
+    /// Creates both ends of a private connection.
     ///
     /// # Errors
-    /// No descriptors are left.
+    /// Fails if the process has run out of file descriptors.
     pub fn pair() -> io::Result<(TcpTransport, TcpTransport)> {
         TcpTransport::pair()
     }
 
-    /// The same with another disk, such as one in memory.
+    /// Like [`RealHost::new`], but with another disk, such as an in-memory one.
     #[must_use]
     pub fn on(disk: Arc<dyn Disk>) -> Self {
         let cold_reads = Arc::new(Semaphore::new(COLD_READS_MAX));
@@ -82,7 +84,7 @@ impl Host for RealHost {
     }
 
     fn wall(&self) -> WallMs {
-        // A clock set before 1970 reads as 1970: timestamps below 0 have other meanings in Kafka.
+        // A clock set before 1970 reads as 1970, because negative timestamps have special meanings in Kafka.
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         WallMs(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
     }
@@ -94,7 +96,7 @@ impl Host for RealHost {
             match rustix::rand::getrandom(&mut bytes[filled..], rustix::rand::GetRandomFlags::empty()) {
                 Ok(count) => filled += count,
                 Err(rustix::io::Errno::INTR) => {}
-                Err(error) => panic!("the kernel gives no random bytes: {error}"),
+                Err(error) => panic!("getrandom failed: {error}"),
             }
         }
         u128::from_ne_bytes(bytes)
@@ -109,20 +111,20 @@ impl Host for RealHost {
     }
 
     fn sleep_until(&self, at: MonoMs) -> impl Future<Output = ()> + Send + 'static {
-        // tokio caps a deadline that lies too far ahead; a year is as good as for ever.
+        // tokio caps deadlines that are too far in the future. A year is effectively forever.
         let ahead = at.since_ms(self.mono()).min(365 * 24 * 3_600_000);
         tokio::time::sleep(Duration::from_millis(ahead))
     }
 
     async fn offload<T: Send + 'static>(&self, pool: Pool, job: impl FnOnce() -> T + Send + 'static) -> T {
         let permit = match pool {
-            // Nobody closes it.
+            // The semaphores are never closed.
             Pool::ColdRead => self.cold_reads.clone().acquire_owned().await.ok(),
             Pool::Cpu => self.computing.clone().acquire_owned().await.ok(),
             Pool::Flush => None,
         };
         let job = move || {
-            // Given back by who has it, also if nobody waits for the result any more.
+            // The job owns the permit, so it is held until the job ends even if the caller stops waiting.
             let _permit = permit;
             job()
         };
@@ -130,7 +132,7 @@ impl Host for RealHost {
             Ok(result) => result,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // Only a runtime that shuts down cancels a job; nobody waits for the result then.
+                // A job is cancelled only when the runtime shuts down, and then its result is not needed.
                 Err(_) => std::future::pending().await,
             },
         }
@@ -154,7 +156,7 @@ impl Host for RealHost {
         };
         let now = self.mono();
         match pressure.is_slow(now) {
-            // What the change of threads takes is no write.
+            // Restart the timer, because the thread switch is not part of the write.
             true if !is_on_one_thread() => tokio::task::block_in_place(|| timed(self.mono())),
             _ => timed(now),
         }
@@ -177,7 +179,8 @@ impl Host for RealHost {
     }
 }
 
-/// Such a runtime has no thread to hand its tasks to, and panics when it is asked to.
+/// Returns true on a current-thread runtime, which has no other thread for its tasks and panics in
+/// `block_in_place`.
 fn is_on_one_thread() -> bool {
     Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread)
 }
@@ -193,8 +196,9 @@ mod tests {
     use crate::transport::{Interest, Listener as _, Transport as _};
 
     #[tokio::test]
-    async fn a_slow_directory_is_written_on_a_runtime_of_one_thread() {
-        let (host, pressure) = (RealHost::new(), DirPressure::default());
+    async fn maybe_slow_works_on_a_current_thread_runtime() {
+        let host = RealHost::new();
+        let pressure = DirPressure::default();
         pressure.note_write(host.mono(), host.mono().plus_ms(3_600_000), Some(true));
         assert_eq!(host.maybe_slow(&pressure, || 7), 7);
     }
@@ -228,9 +232,10 @@ mod tests {
         let disk = Arc::new(std::sync::Mutex::new(disk));
         let reads: Vec<_> = (0..600)
             .map(|_| {
-                let (host, disk) = (host.clone(), disk.clone());
+                let host = host.clone();
+                let disk = disk.clone();
                 tokio::spawn(async move {
-                    // Ends when the sender goes.
+                    // This blocks until the sender is dropped.
                     host.offload(Pool::ColdRead, move || disk.lock().expect("no panic").recv().is_err()).await
                 })
             })

@@ -1,10 +1,13 @@
-//! Simulated hosts: one thread, a paused clock, a network and disks in memory, one seed.
+//! Simulated hosts, which run on one thread with a paused clock, an in-memory network and disks, and one
+//! seed.
 //!
-//! Every event that crosses a host is written to a trace; the same seed gives the
-//! same trace. An offloaded job is one step, unless the run lets jobs wait ([`run_interleaved`]).
-//! One host is enough for most ([`run`]); a [`SimWorld`] has several machines, which can be killed and cut off from each
-//! other ([`run_world`]). What it deliberately does not have: faults that come by themselves; a scenario brings those,
-//! and the disk's own simulation.
+//! Every event that goes through a host is written to a trace, and the same seed produces the same trace. An
+//! offloaded job runs as a single step, unless the run interleaves jobs ([`run_interleaved`]). Most tests
+//! need only one host ([`run`]). A [`SimWorld`] has several machines, which can be killed and partitioned
+//! from each other ([`run_world`]).
+//!
+//! This module deliberately injects no faults on its own. Faults come from the scenario and from the
+//! simulated disk.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "implements Host on simulated time")]
 
 mod connection;
@@ -29,12 +32,12 @@ use self::network::{Interface, Network};
 pub use self::node::{SimHost, WALL_START_MS};
 use self::timeline::Timeline;
 
-/// Runs `scenario` in a world of its own and returns its result with the trace of events.
+/// Runs `scenario` on one host in a new simulation, and returns its result and the event trace.
 pub fn run<T, F: Future<Output = T>>(seed: u64, scenario: impl FnOnce(SimHost) -> F) -> (T, Vec<String>) {
     run_on(seed, Arc::new(MemoryDisk::default()), scenario)
 }
 
-/// As [`run`], on a disk that an earlier run left behind.
+/// Like [`run`], but on the disk from an earlier run.
 pub fn run_on<T, F: Future<Output = T>>(
     seed: u64,
     disk: Arc<MemoryDisk>,
@@ -43,8 +46,8 @@ pub fn run_on<T, F: Future<Output = T>>(
     run_with(seed, false, |world| scenario(world.start_at(Ipv4Addr::LOCALHOST.into(), "", disk)))
 }
 
-/// As [`run_on`], and offloaded jobs wait for the disk: others go on between any two of their steps, and slow syncs take
-/// their time. The end is a kill, also in the middle of a job.
+/// Like [`run_on`], but offloaded jobs wait for the disk: other work can run between any two of their steps,
+/// and slow syncs take simulated time. The run ends by killing the process, even in the middle of a job.
 pub fn run_interleaved<T, F: Future<Output = T>>(
     seed: u64,
     disk: Arc<MemoryDisk>,
@@ -53,7 +56,7 @@ pub fn run_interleaved<T, F: Future<Output = T>>(
     run_with(seed, true, |world| scenario(world.start_at(Ipv4Addr::LOCALHOST.into(), "", disk)))
 }
 
-/// Runs `scenario` in a world without machines; it starts them. Else as [`run`].
+/// Like [`run`], but the world starts without machines, and `scenario` starts them.
 pub fn run_world<T, F: Future<Output = T>>(
     seed: u64,
     scenario: impl FnOnce(SimWorld) -> F,
@@ -61,7 +64,7 @@ pub fn run_world<T, F: Future<Output = T>>(
     run_with(seed, false, scenario)
 }
 
-/// As [`run_world`], and offloaded jobs wait as in [`run_interleaved`].
+/// Like [`run_world`], but offloaded jobs are interleaved as in [`run_interleaved`].
 pub fn run_world_interleaved<T, F: Future<Output = T>>(
     seed: u64,
     scenario: impl FnOnce(SimWorld) -> F,
@@ -93,7 +96,7 @@ fn run_with<T, F: Future<Output = T>>(
     let result = match catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))) {
         Ok(result) => result,
         Err(panic) => {
-            // Its tasks stay as they are: what they hold may be locked by a job.
+            // Leak the tasks instead of dropping them, because a job may hold a lock on their data.
             std::mem::forget(runtime);
             resume_unwind(panic);
         }
@@ -105,7 +108,8 @@ fn run_with<T, F: Future<Output = T>>(
     (result, trace)
 }
 
-/// Machines with a network between them, each with a name, an address, a disk and one process; clones share it.
+/// A network of simulated machines, each with a name, an address, a disk and one process. Clones share the
+/// world.
 #[derive(Clone)]
 pub struct SimWorld(Arc<World>);
 
@@ -114,59 +118,60 @@ struct World {
     network: Arc<Network>,
     worker: Arc<Worker>,
     do_jobs_wait: bool,
-    /// The last process of each machine.
+    /// The most recent process of each machine.
     hosts: Mutex<BTreeMap<IpAddr, SimHost>>,
 }
 
 impl SimWorld {
-    /// Starts a machine's process on `disk`. The first machine is 10.0.0.1, and each keeps its address; others reach it
-    /// by its name, too.
+    /// Starts a machine's process on `disk`. The first machine has the address 10.0.0.1, and each machine
+    /// keeps its address across restarts. Other machines can also reach it by name.
     ///
     /// # Panics
-    /// The machine's last process still runs.
+    /// Panics if the machine's previous process is still running.
     #[must_use]
     pub fn start(&self, name: &str, disk: Arc<MemoryDisk>) -> SimHost {
-        let next = u32::try_from(self.hosts().len()).expect("few machines") + 1;
+        let next = u32::try_from(self.hosts().len()).expect("the machine count fits in u32") + 1;
         let next = Ipv4Addr::from(Ipv4Addr::new(10, 0, 0, 0).to_bits() + next);
         let host = self.start_at(self.0.network.look_up(name).unwrap_or(next.into()), name, disk);
         host.note(format_args!("starts"));
         host
     }
 
-    /// From now on `name` resolves to `machine`, too.
+    /// Makes `name` resolve to `machine` as well.
     pub fn add_name(&self, name: &str, machine: &str) {
         self.0.network.add_name(name, self.ip(machine));
     }
 
-    /// From now on what one machine sends takes so long to the other; the way back has a delay of its own.
+    /// Sets the latency from one machine to another. The reverse direction has its own setting.
     pub fn set_delay_ms(&self, from: &str, to: &str, delay_ms: u64) {
         self.0.timeline.note(format_args!("{from} -> {to} takes {delay_ms} ms"));
         self.0.network.set_delay_ms(self.ip(from), self.ip(to), delay_ms);
     }
 
-    /// Cuts the link from one machine to the other; the way back stays. What is under way, or sent later, is kept back
-    /// until [`SimWorld::heal`], as TCP would send it again, unless its connection dies before.
+    /// Cuts the link from one machine to another, leaving the reverse direction intact. Data that is in
+    /// flight or sent later is held back until [`SimWorld::heal`], as TCP would retransmit it, unless its
+    /// connection dies first.
     pub fn cut(&self, from: &str, to: &str) {
         self.0.timeline.note(format_args!("{from} -> {to} is cut"));
         self.0.network.set_cut(self.ip(from), self.ip(to), true);
     }
 
-    /// From now on, what a cut link has kept back arrives with TCP's next retransmission, not when the link heals. After a
-    /// long cut a new connection then overtakes an old one.
+    /// Makes data that a cut link held back arrive with TCP's next retransmission instead of when the link
+    /// heals. After a long cut, a new connection can then overtake an old one.
     pub fn back_off_retransmissions(&self) {
         self.0.network.back_off();
     }
 
-    /// Ends [`SimWorld::cut`].
+    /// Restores a link after [`SimWorld::cut`].
     pub fn heal(&self, from: &str, to: &str) {
-        self.0.timeline.note(format_args!("{from} -> {to} is whole"));
+        self.0.timeline.note(format_args!("{from} -> {to} is healed"));
         self.0.network.set_cut(self.ip(from), self.ip(to), false);
     }
 
     fn start_at(&self, ip: IpAddr, name: &str, disk: Arc<MemoryDisk>) -> SimHost {
         let World { timeline, network, worker, do_jobs_wait, .. } = &*self.0;
         let is_free = self.hosts().get(&ip).is_none_or(SimHost::is_killed);
-        assert!(is_free, "{name} still runs");
+        assert!(is_free, "{name} is still running");
         let timeline = timeline.of_node(name);
         network.switch_on(name, ip);
         let interface = Interface::new(network.clone(), ip, timeline.clone());
@@ -176,11 +181,11 @@ impl SimWorld {
     }
 
     fn ip(&self, name: &str) -> IpAddr {
-        self.0.network.look_up(name).expect("a machine that was started once")
+        self.0.network.look_up(name).expect("the machine has been started before")
     }
 
     fn hosts(&self) -> MutexGuard<'_, BTreeMap<IpAddr, SimHost>> {
-        self.0.hosts.lock().expect("no holder panics")
+        self.0.hosts.lock().expect("the lock is not poisoned")
     }
 }
 

@@ -1,4 +1,4 @@
-//! Connections: bytes from one end to the other, at once or over a link.
+//! Simulated connections, which deliver bytes either immediately or over a network link.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use super::timeline::Timeline;
 use crate::out_queue::{OutPart, OutQueue};
 use crate::transport::{Interest, Sent, Transport};
 
-/// Bytes a simulated socket holds before the sender must wait.
+/// The number of bytes that a simulated socket buffers before the sender must wait.
 const PIPE_BYTES_MAX: usize = 64 * 1024;
 
 /// One direction of a connection.
@@ -20,38 +20,38 @@ const PIPE_BYTES_MAX: usize = 64 * 1024;
 pub(super) struct Pipe {
     state: Mutex<PipeState>,
     changed: Notify,
-    /// To who carries over a link what is sent; without a link it is there at once.
+    /// The channel to the task that carries data over the link. Without a link, data arrives immediately.
     carrier: Option<mpsc::UnboundedSender<Parcel>>,
 }
 
 #[derive(Default)]
 struct PipeState {
-    /// What has arrived.
+    /// The bytes that have arrived.
     bytes: BytesMut,
-    /// What was sent and has not arrived.
+    /// The bytes that were sent and have not arrived yet.
     under_way: BytesMut,
     is_closed: bool,
-    /// The sender has reset the connection, which discards what is under way.
+    /// True if the sender has reset the connection, which discards the bytes in flight.
     is_reset: bool,
     is_sender_lost: bool,
     is_receiver_lost: bool,
 }
 
-/// What one call sent over a link.
+/// The data that one call sent over a link.
 pub(super) struct Parcel {
     pub(super) sent_at: Instant,
-    /// 0 is the end of the connection.
+    /// The number of bytes. Zero marks the end of the connection.
     pub(super) bytes: usize,
 }
 
 impl Pipe {
-    /// One over a link, with what its carrier receives.
+    /// Creates a pipe over a link, and the receiver for the task that carries its packets.
     pub(super) fn over_link() -> (Arc<Self>, mpsc::UnboundedReceiver<Parcel>) {
         let (carrier, parcels) = mpsc::unbounded_channel();
         (Arc::new(Self { carrier: Some(carrier), ..Self::default() }), parcels)
     }
 
-    /// So many bytes more have arrived.
+    /// Delivers `bytes` of the bytes in flight.
     pub(super) fn deliver(&self, bytes: usize) {
         let mut state = self.state();
         let arrived = state.under_way.split_to(bytes);
@@ -60,28 +60,28 @@ impl Pipe {
         self.changed.notify_waiters();
     }
 
-    /// Both ends know that nothing more comes.
+    /// Closes the pipe, as seen from both ends.
     pub(super) fn close(&self) {
         self.state().is_closed = true;
         self.changed.notify_waiters();
     }
 
-    /// The sender has reset the connection.
+    /// Returns true if the sender has reset the connection.
     pub(super) fn is_reset(&self) -> bool {
         self.state().is_reset
     }
 
-    /// The sender's machine went off with all that was under way.
+    /// Returns true if the sender's machine lost power, along with all data in flight.
     pub(super) fn is_sender_lost(&self) -> bool {
         self.state().is_sender_lost
     }
 
-    /// The receiver's machine went off, and knows nothing of the connection when it is on again.
+    /// Returns true if the receiver's machine lost power. It does not know the connection after it restarts.
     pub(super) fn is_receiver_lost(&self) -> bool {
         self.state().is_receiver_lost
     }
 
-    /// Takes from the front of `queue` what there is room for, and counts it in `sent`.
+    /// Moves as much from the front of `queue` as fits into the pipe, and adds the amount to `sent`.
     fn fill(&self, queue: &mut OutQueue, bytes_max: usize, sent: &mut Sent) -> io::Result<()> {
         while sent.bytes < bytes_max {
             let Some(part) = queue.parts().next() else { break };
@@ -118,11 +118,11 @@ impl Pipe {
         Ok(())
     }
 
-    /// Tells whom it concerns that so many bytes were filled in.
+    /// Notifies the link, or else the receiver, that `bytes` were added.
     fn send(&self, bytes: usize) {
         match &self.carrier {
             Some(carrier) => {
-                // Nobody carries any more once the connection has ended.
+                // The link's task exits when the connection has ended.
                 let _ = carrier.send(Parcel { sent_at: Instant::now(), bytes });
             }
             None => self.changed.notify_waiters(),
@@ -130,11 +130,11 @@ impl Pipe {
     }
 
     fn state(&self) -> MutexGuard<'_, PipeState> {
-        self.state.lock().expect("no thread panicked while it held a pipe")
+        self.state.lock().expect("the lock is not poisoned")
     }
 }
 
-/// One end of a connection, which also ends with its process.
+/// One end of a connection. It is closed when its process ends.
 pub(super) struct End {
     incoming: Arc<Pipe>,
     outgoing: Arc<Pipe>,
@@ -152,7 +152,7 @@ impl End {
         })
     }
 
-    /// Closes this end; the other one learns of it behind all that was sent.
+    /// Closes this end. The other end sees the close after all data that was sent before it.
     pub(super) fn close(&self) {
         if self.is_closed.swap(true, Ordering::Relaxed) {
             return;
@@ -167,7 +167,7 @@ impl End {
         self.incoming.changed.notify_waiters();
     }
 
-    /// The machine goes off: over a link the other end learns nothing.
+    /// Simulates a power loss. Over a link, the other end is not notified.
     pub(super) fn lose(&self) {
         if self.outgoing.carrier.is_some() {
             self.outgoing.state().is_sender_lost = true;
@@ -181,8 +181,8 @@ impl End {
     }
 }
 
-/// One end of a simulated connection. Sending copies at once, so that a file region
-/// that changes before it is sent shows.
+/// One end of a simulated connection. Sending copies the data at that moment, which exposes a file region
+/// that changed before it was sent.
 pub struct SimTransport {
     end: Arc<End>,
     timeline: Timeline,

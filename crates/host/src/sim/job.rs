@@ -1,9 +1,9 @@
-//! Jobs that may wait, on threads of which one runs at a time.
+//! Interleaved jobs, which run on separate threads, only one of which runs at a time.
 //!
-//! A job runs only while the world stands still for it. Where it would wait, for the disk or for another job's lock, it
-//! gives the turn back, and the world lets the time pass. So everything else goes on between any two of its steps, and
-//! one seed still gives one trace.
-#![allow(clippy::disallowed_methods, reason = "the simulated host's threads")]
+//! A job runs only while the simulation thread is paused for it. When the job would wait for the disk or for
+//! another job's lock, it yields to the simulation thread, which lets time pass. Other work can therefore run
+//! between any two of the job's steps, and a seed still produces exactly one trace.
+#![allow(clippy::disallowed_methods, reason = "the simulated host runs jobs on real threads")]
 
 use std::io;
 use std::rc::Rc;
@@ -13,35 +13,39 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use klamm_log::disk::{MemoryDisk, Waits, simulate_waits};
 use tokio::runtime::Handle;
 
-/// Another job that holds a lock is given so much time before the next look.
+/// How long a job waits before it retries a lock that another job holds.
 const LOCK_MS: u64 = 1;
 
 #[derive(Clone, Copy)]
 enum Turn {
     Job,
-    /// The job waits for so long.
+    /// The job waits for this many milliseconds.
     World(u64),
     Done,
 }
 
-/// One job with its thread.
+/// A job and the means to schedule its thread.
 pub(super) struct Job {
     turn: Mutex<Turn>,
     changed: Condvar,
-    /// The process is gone: no call of the disk does anything any more.
+    /// True once the process is killed. Every later disk operation fails without effect.
     is_killed: AtomicBool,
 }
 
 impl Job {
-    /// Starts a thread for `work`, which waits for its turn. `pause_ms` is asked before every step on the disk whether
-    /// others have a turn there, and for how long; it is told how long the step takes.
+    /// Starts a thread for `work`, which does not run until it is resumed.
+    ///
+    /// `pause_ms` is called before every disk operation, with the operation's duration. It returns how long
+    /// the job yields to other work, or `None` to continue.
     pub(super) fn start(
         pause_ms: impl Fn(u64) -> Option<u64> + Send + 'static,
         work: impl FnOnce() + Send + 'static,
     ) -> Arc<Self> {
-        let (turn, changed) = (Mutex::new(Turn::World(0)), Condvar::new());
+        let turn = Mutex::new(Turn::World(0));
+        let changed = Condvar::new();
         let job = Arc::new(Self { turn, changed, is_killed: AtomicBool::new(false) });
-        let (of_thread, runtime) = (job.clone(), Handle::current());
+        let of_thread = job.clone();
+        let runtime = Handle::current();
         std::thread::spawn(move || {
             let _entered = runtime.enter();
             of_thread.wait_for_turn();
@@ -53,9 +57,10 @@ impl Job {
         job
     }
 
-    /// Lets the job go on until it waits, and tells for how long; `None` once it is done.
+    /// Runs the job until it waits. Returns the length of the wait in milliseconds, or `None` if the job has
+    /// finished.
     pub(super) fn go_on(&self) -> Option<u64> {
-        let mut turn = self.turn.lock().expect("no holder panics");
+        let mut turn = self.turn.lock().expect("the lock is not poisoned");
         if let Turn::World(_) = *turn {
             *turn = Turn::Job;
             self.changed.notify_all();
@@ -64,25 +69,25 @@ impl Job {
             match *turn {
                 Turn::World(waits_ms) => return Some(waits_ms),
                 Turn::Done => return None,
-                Turn::Job => turn = self.changed.wait(turn).expect("no holder panics"),
+                Turn::Job => turn = self.changed.wait(turn).expect("the lock is not poisoned"),
             }
         }
     }
 
-    /// The process ends here, whatever the job was doing.
+    /// Kills the job's process, whatever the job was doing.
     pub(super) fn kill(&self) {
         self.is_killed.store(true, Ordering::Relaxed);
     }
 
     fn give_back(&self, turn: Turn) {
-        *self.turn.lock().expect("no holder panics") = turn;
+        *self.turn.lock().expect("the lock is not poisoned") = turn;
         self.changed.notify_all();
     }
 
     fn wait_for_turn(&self) {
-        let mut turn = self.turn.lock().expect("no holder panics");
+        let mut turn = self.turn.lock().expect("the lock is not poisoned");
         while !matches!(*turn, Turn::Job) {
-            turn = self.changed.wait(turn).expect("no holder panics");
+            turn = self.changed.wait(turn).expect("the lock is not poisoned");
         }
     }
 
@@ -113,14 +118,14 @@ impl<P: Fn(u64) -> Option<u64>> Waits for OnThread<P> {
     }
 }
 
-/// A process's jobs that are not done.
+/// The unfinished jobs of one process.
 pub(super) struct Jobs {
     jobs: Mutex<Vec<Arc<Job>>>,
     disk: Arc<MemoryDisk>,
 }
 
 impl Jobs {
-    /// Jobs that may wait for `disk`, as nobody else may.
+    /// Creates an empty set of jobs. Only these jobs are allowed to block on `disk`.
     pub(super) fn new(disk: Arc<MemoryDisk>) -> Arc<Self> {
         Arc::new(Self { jobs: Mutex::default(), disk })
     }
@@ -133,7 +138,7 @@ impl Jobs {
         self.jobs().retain(|one| !Arc::ptr_eq(one, job));
     }
 
-    /// As [`Job::go_on`].
+    /// Like [`Job::resume`], and allows blocking on the disk while the job runs.
     pub(super) fn go_on(&self, job: &Job) -> Option<u64> {
         self.disk.forbid_waits(false);
         let waits_ms = job.go_on();
@@ -141,7 +146,7 @@ impl Jobs {
         waits_ms
     }
 
-    /// Ends all jobs between two of their steps.
+    /// Kills all jobs between two of their steps.
     pub(super) fn kill(&self) {
         let mut killed = std::mem::take(&mut *self.jobs());
         killed.iter().for_each(|job| job.kill());
@@ -151,17 +156,17 @@ impl Jobs {
     }
 
     fn jobs(&self) -> MutexGuard<'_, Vec<Arc<Job>>> {
-        self.jobs.lock().expect("no holder panics")
+        self.jobs.lock().expect("the lock is not poisoned")
     }
 }
 
-/// The world's own thread, where all network workers are: no time passes there. Who waits for a lock all the same lets
-/// the jobs go on by this.
+/// The simulation's main thread, which runs all network workers. No time passes while it runs, so code that
+/// has to wait for a lock there uses this to resume the jobs.
 #[derive(Default)]
 pub(super) struct Worker {
-    /// Of the process that does what may take long.
+    /// The jobs of the process that is currently doing a potentially slow write.
     patient: Mutex<Option<Arc<Jobs>>>,
-    /// What runs is only dropped, and must leave no trace on the disk.
+    /// True while a killed process's state is being dropped, which must not change the disk.
     is_killed: AtomicBool,
 }
 
@@ -174,7 +179,7 @@ impl Worker {
         result
     }
 
-    /// Runs `work` as if its process were gone: it changes nothing on the disk.
+    /// Runs `work` as if its process had been killed, so that it cannot change the disk.
     pub(super) fn as_killed(&self, work: impl FnOnce()) {
         let was_killed = self.is_killed.swap(true, Ordering::Relaxed);
         work();
@@ -182,11 +187,11 @@ impl Worker {
     }
 
     fn patient(&self) -> MutexGuard<'_, Option<Arc<Jobs>>> {
-        self.patient.lock().expect("no holder panics")
+        self.patient.lock().expect("the lock is not poisoned")
     }
 }
 
-/// How the world's thread waits.
+/// How the simulation's main thread waits.
 pub(super) struct OnWorker(pub(super) Arc<Worker>);
 
 impl Waits for OnWorker {
@@ -196,7 +201,8 @@ impl Waits for OnWorker {
 
     fn wait_for_lock(&self) {
         let jobs = self.0.patient().clone();
-        let jobs = jobs.expect("a network worker waits for a lock whose holder waits for the disk");
+        let jobs =
+            jobs.expect("a network worker must not wait for a lock whose holder is waiting for the disk");
         let waiting = jobs.jobs().clone();
         for job in waiting {
             let _ = jobs.go_on(&job);

@@ -1,8 +1,9 @@
-//! The network of a simulated world: machines with their addresses, ports, and links between them.
+//! The simulated network: machines with their addresses and ports, and the links between them.
 //!
-//! A link has two directions, each with a delay and maybe cut. It loses nothing, as TCP sees it: what is under way when
-//! it is cut, or sent into it afterwards, arrives after it heals, however late, unless the connection has died or
-//! was reset. Only bytes and their end travel; acknowledgements are there at once, also against a cut.
+//! A link has two directions, each of which has a delay and can be cut. As with TCP, it loses no data. Data
+//! that is in flight when the link is cut, or is sent afterwards, arrives after the link heals, however late,
+//! unless the connection has died or was reset. Only data and the end of the stream travel over a link.
+//! Acknowledgements arrive immediately, even across a cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,18 +18,18 @@ use super::connection::{End, Parcel, Pipe, SimTransport};
 use super::timeline::Timeline;
 use crate::transport::{CONNECT_MS_MAX, Listener};
 
-/// Ports that nobody chose come after this one.
+/// Ephemeral ports are assigned above this one.
 const ANY_PORT_MIN: u16 = 40_000;
 
-/// Linux retransmits after this time at first, and doubles the pause up to the limit.
+/// Linux first retransmits after this time, and then doubles the interval up to the maximum.
 const RETRANSMIT_MS_MIN: u64 = 200;
 const RETRANSMIT_MS_MAX: u64 = 120_000;
 
-/// What machines share.
+/// The network that all machines share.
 #[derive(Default)]
 pub(super) struct Network {
     state: Mutex<State>,
-    /// A link has healed, or a machine is on again.
+    /// Notified when a link heals or a machine is powered on.
     changed: Notify,
 }
 
@@ -36,9 +37,9 @@ pub(super) struct Network {
 struct State {
     machines: BTreeMap<String, IpAddr>,
     off: BTreeSet<IpAddr>,
-    /// From one machine to another; one that is not there has no delay.
+    /// The links by (source, destination). A missing link has no delay.
     links: BTreeMap<(IpAddr, IpAddr), Link>,
-    /// By the machine, as each has a loopback.
+    /// The listening ports. The key includes the machine, because each has its own loopback address.
     ports: BTreeMap<(IpAddr, SocketAddr), Port>,
     ports_drawn: u16,
     backs_off: bool,
@@ -50,7 +51,7 @@ struct Link {
     is_cut: bool,
 }
 
-/// One that is listened to.
+/// A listening port.
 #[derive(Clone)]
 struct Port {
     incoming: mpsc::UnboundedSender<(SimTransport, SocketAddr)>,
@@ -58,7 +59,7 @@ struct Port {
 }
 
 impl Network {
-    /// Puts a machine into the network, or back.
+    /// Adds a machine to the network, or powers it on again.
     pub(super) fn switch_on(&self, name: &str, ip: IpAddr) {
         let mut state = self.state();
         state.machines.insert(name.to_owned(), ip);
@@ -72,7 +73,7 @@ impl Network {
         self.state().machines.insert(name.to_owned(), ip);
     }
 
-    /// The address of a machine's name, or of an address as text.
+    /// Resolves a machine's name or parses an IP address.
     pub(super) fn look_up(&self, name: &str) -> io::Result<IpAddr> {
         match self.state().machines.get(name) {
             Some(ip) => Ok(*ip),
@@ -93,7 +94,8 @@ impl Network {
         self.state().backs_off = true;
     }
 
-    /// Waits until what was sent at `sent_at` arrives: once the link is whole and the other machine on.
+    /// Waits until data sent at `sent_at` arrives, which requires the link to be up and the destination to be
+    /// powered on.
     async fn cross(&self, from: IpAddr, to: IpAddr, mut sent_at: Instant) {
         loop {
             let delay_ms = self.link(from, to).delay_ms;
@@ -133,7 +135,7 @@ impl Network {
         ANY_PORT_MIN + state.ports_drawn
     }
 
-    /// Who listens on a machine's port.
+    /// Finds the listener on a machine's port.
     fn port(&self, machine: IpAddr, address: SocketAddr) -> io::Result<(Port, Arc<Interface>)> {
         let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
         let state = self.state();
@@ -144,7 +146,7 @@ impl Network {
         Ok((port, interface))
     }
 
-    /// Carries what one end of a connection sends to the other, in order.
+    /// Carries the data that one end of a connection sends to the other end, in order.
     async fn carry(
         self: Arc<Self>,
         (from, to): (SocketAddr, SocketAddr),
@@ -158,7 +160,7 @@ impl Network {
                 return;
             }
             if pipe.is_receiver_lost() {
-                // It answers that it knows no such connection.
+                // The restarted machine does not know the connection and responds with a reset.
                 self.cross(to.ip(), from.ip(), Instant::now()).await;
             } else if bytes > 0 && !pipe.is_reset() {
                 timeline.note(format_args!("{from} -> {to} delivers {bytes} bytes"));
@@ -173,7 +175,7 @@ impl Network {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -188,12 +190,12 @@ fn next_retransmission(sent_at: Instant, now: Instant) -> Instant {
     at
 }
 
-/// A process's place in the network: its machine's address, and what it has open.
+/// A process's network interface: its machine's address and its open connections.
 pub(super) struct Interface {
     network: Arc<Network>,
     ip: IpAddr,
     timeline: Timeline,
-    /// `None` once the process is gone.
+    /// The open connections, or `None` once the process has ended.
     ends: Mutex<Option<Vec<Weak<End>>>>,
 }
 
@@ -223,11 +225,12 @@ impl Interface {
         Ok(SimListener { interface: self.clone(), address, sender: Some(sender), incoming })
     }
 
-    /// Connects within this machine, at once.
+    /// Connects to a port on the same machine, without delay.
     pub(super) fn connect_here(&self, to: SocketAddr) -> io::Result<SimTransport> {
         let from = SocketAddr::new(self.ip, self.network.draw_port());
         let (port, interface) = self.network.port(self.ip, to)?;
-        let (up, down) = (Arc::new(Pipe::default()), Arc::new(Pipe::default()));
+        let up = Arc::new(Pipe::default());
+        let down = Arc::new(Pipe::default());
         let near = End::new(down.clone(), up.clone());
         let far = interface.open(End::new(up, down), format!("broker {from}"));
         port.incoming.send((far, from)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
@@ -235,7 +238,7 @@ impl Interface {
         Ok(SimTransport::new(near, self.timeline.clone(), format!("client {from}")))
     }
 
-    /// Connects to any machine, over the link if it is another.
+    /// Connects to any machine, using the link if it is a different one.
     pub(super) async fn connect(&self, to: SocketAddr) -> io::Result<SimTransport> {
         if to.ip() == self.ip || to.ip().is_loopback() {
             return self.connect_here(to);
@@ -258,10 +261,12 @@ impl Interface {
 
     fn connect_there(&self, from: SocketAddr, to: SocketAddr) -> io::Result<SimTransport> {
         let (port, interface) = self.network.port(to.ip(), to)?;
-        let ((up, sent_up), (down, sent_down)) = (Pipe::over_link(), Pipe::over_link());
+        let (up, sent_up) = Pipe::over_link();
+        let (down, sent_down) = Pipe::over_link();
         let near = self.open(End::new(down.clone(), up.clone()), format!("{from} -> {to}"));
         let far = interface.open(End::new(up.clone(), down.clone()), format!("{to} -> {from}"));
-        let (of_near, of_far) = (self.timeline.clone(), interface.timeline.clone());
+        let of_near = self.timeline.clone();
+        let of_far = interface.timeline.clone();
         let carry = |way, pipes, parcels, timeline| {
             tokio::task::spawn(self.network.clone().carry(way, pipes, parcels, timeline));
         };
@@ -271,7 +276,7 @@ impl Interface {
         Ok(near)
     }
 
-    /// Makes `end` one of this process, to end with it.
+    /// Registers `end` with this process, so that it is closed when the process ends.
     fn open(&self, end: Arc<End>, name: String) -> SimTransport {
         match &mut *self.ends() {
             Some(ends) => {
@@ -283,12 +288,12 @@ impl Interface {
         SimTransport::new(end, self.timeline.clone(), name)
     }
 
-    /// The process is gone: its machine closes all that it had open.
+    /// Closes all connections and ports, as the operating system does when a process ends.
     pub(super) fn close(&self) {
         self.close_by(End::close);
     }
 
-    /// The machine goes off: nobody closes anything.
+    /// Powers the machine off, without closing its connections.
     pub(super) fn switch_off(&self) {
         self.network.state().off.insert(self.ip);
         self.close_by(End::lose);
@@ -301,7 +306,7 @@ impl Interface {
     }
 
     fn ends(&self) -> MutexGuard<'_, Option<Vec<Weak<End>>>> {
-        self.ends.lock().expect("no holder panics")
+        self.ends.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -309,7 +314,7 @@ impl Interface {
 pub struct SimListener {
     interface: Arc<Interface>,
     address: SocketAddr,
-    /// Until it listens.
+    /// The sender, which is moved to the network when the socket starts listening.
     sender: Option<mpsc::UnboundedSender<(SimTransport, SocketAddr)>>,
     incoming: mpsc::UnboundedReceiver<(SimTransport, SocketAddr)>,
 }

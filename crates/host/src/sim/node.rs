@@ -1,4 +1,5 @@
-//! One simulated machine with one process: its disk, its address, its tasks and jobs, which all end with a kill.
+//! One simulated machine with one process: its disk, its address, and the tasks and jobs that end when it is
+//! killed.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,14 +20,15 @@ use super::timeline::Timeline;
 use crate::host::{Host, Pool};
 use crate::pressure::DirPressure;
 
-/// Of so many writes one is told to have been slow, though no time passes.
+/// On average, one in this many writes is reported as slow, although no time passes.
 const SLOW_WRITE_EVERY: u64 = 32;
-/// Before one in so many steps on the disk others have a turn, where jobs may wait.
+/// An interleaved job yields before one in this many disk operations, on average.
 const PAUSE_EVERY: u64 = 4;
-/// The wall's clock when a simulation starts: 2026-01-01 UTC.
+/// The wall-clock time at which a simulation starts: 2026-01-01 UTC.
 pub const WALL_START_MS: i64 = 1_767_225_600_000;
 
-/// A host on simulated time, from its start to its kill; see the module.
+/// A host on simulated time. It represents one process, from its start until it is killed. See the module
+/// documentation.
 #[derive(Clone)]
 pub struct SimHost(Arc<Node>);
 
@@ -50,10 +52,12 @@ impl SimHost {
         worker: Arc<Worker>,
         do_jobs_wait: bool,
     ) -> Self {
-        // What is not offloaded must not wait for the device.
+        // Code that is not offloaded must not block on the device.
         disk.forbid_waits(true);
-        let (tasks, jobs) = (Tasks::new(worker.clone()), Jobs::new(disk.clone()));
-        let (is_killed, wall_ahead_ms) = (AtomicBool::new(false), AtomicI64::new(0));
+        let tasks = Tasks::new(worker.clone());
+        let jobs = Jobs::new(disk.clone());
+        let is_killed = AtomicBool::new(false);
+        let wall_ahead_ms = AtomicI64::new(0);
         Self(Arc::new(Node {
             timeline,
             interface,
@@ -67,10 +71,11 @@ impl SimHost {
         }))
     }
 
-    /// Opens a connection to a listener of this machine, at once: a client beside it, which a kill leaves alone.
+    /// Connects to a listener on this machine without delay. The connection belongs to a separate client
+    /// process, so killing this one does not close the client's end.
     ///
     /// # Errors
-    /// `ConnectionRefused` when nobody listens there.
+    /// Returns `ConnectionRefused` if nothing is listening on the address.
     pub fn connect_client(&self, address: SocketAddr) -> io::Result<SimTransport> {
         self.0.interface.connect_here(address)
     }
@@ -86,16 +91,19 @@ impl SimHost {
         self.0.timeline.note(event);
     }
 
-    /// Kills the process: its tasks and jobs are gone, wherever they were, and its machine closes its connections and
-    /// ports. The disk stays as it is, for the next start. Only what a task has ends so: a lock on the disk that the
-    /// scenario itself holds stays. A task of the process that calls this ends where it waits next.
+    /// Kills the process. Its tasks and jobs end wherever they are, and its connections and ports are closed.
+    /// The disk is left as it is for the next start.
+    ///
+    /// Only resources that tasks own are released, so a disk lock that the scenario itself holds remains. If
+    /// a task of this process calls this, that task ends at its next await.
     pub fn kill(&self) {
         self.end("is killed", Interface::close);
     }
 
-    /// Takes the power from the machine and returns the disk that its next start finds. As [`SimHost::kill`], but nobody
-    /// closes the connections: a peer learns that they are gone from the answer to what it sends, once the machine is
-    /// on again.
+    /// Cuts the machine's power and returns the disk as the next start will find it.
+    ///
+    /// This is like [`SimHost::kill`], except that the connections are not closed. A peer learns that they
+    /// are gone only when it sends data and the machine is powered on again.
     #[must_use]
     pub fn cut_power(&self) -> Arc<MemoryDisk> {
         let left = self.0.disk.after_power_cut(self.0.timeline.draw());
@@ -103,23 +111,24 @@ impl SimHost {
         Arc::new(left)
     }
 
-    /// As SIGSTOP: its tasks stand still while its clocks go on and its connections stay.
+    /// Suspends the process like SIGSTOP. Its tasks pause, while its clocks keep running and its connections
+    /// stay open.
     pub fn suspend(&self) {
         self.note(format_args!("is suspended"));
         self.0.tasks.suspend();
     }
 
-    /// As SIGCONT.
+    /// Resumes the process like SIGCONT.
     pub fn resume(&self) {
         self.0.tasks.resume();
     }
 
-    /// Sets this machine's wall clock ahead of the world's, or behind it.
+    /// Sets this machine's wall clock offset from the simulation's clock. The offset may be negative.
     pub fn set_wall_ahead_ms(&self, ahead_ms: i64) {
         self.0.wall_ahead_ms.store(ahead_ms, Ordering::Relaxed);
     }
 
-    /// True from [`SimHost::kill`] or [`SimHost::cut_power`] on.
+    /// Returns true after [`SimHost::kill`] or [`SimHost::cut_power`].
     #[must_use]
     pub fn is_killed(&self) -> bool {
         self.0.is_killed.load(Ordering::Relaxed)
@@ -130,19 +139,20 @@ impl SimHost {
             return;
         }
         self.note(format_args!("{how}"));
-        // First, so that nobody hears what is said while the rest is dropped.
+        // Close the connections first, so that peers receive nothing that is sent while the rest is dropped.
         close(&self.0.interface);
         self.kill_jobs();
         self.0.tasks.kill();
     }
 
-    /// Before the tasks go: what they hold may be locked by a job.
+    /// Kills the jobs. This must happen before the tasks are dropped, because a job may hold a lock on their
+    /// data.
     pub(super) fn kill_jobs(&self) {
         self.0.jobs.kill();
         self.0.disk.forbid_waits(false);
     }
 
-    /// Nothing comes back to who waits for a process that is gone.
+    /// Returns `result`, or never completes if the process has been killed.
     async fn unless_killed<T>(&self, result: T) -> T {
         if self.is_killed() { std::future::pending().await } else { result }
     }
@@ -151,7 +161,8 @@ impl SimHost {
         if self.is_killed() { Err(io::Error::other("the process was killed")) } else { Ok(()) }
     }
 
-    /// Runs a job that gives others a turn where it waits. It ends although nobody waits for it any more.
+    /// Runs a job that yields to other work whenever it waits. The job runs to completion even if its future
+    /// is dropped.
     async fn offload_waiting<T: Send + 'static>(
         &self,
         delay_ms: u64,
@@ -181,7 +192,7 @@ impl SimHost {
         match result.await {
             Ok(Ok(result)) => result,
             Ok(Err(panic)) => resume_unwind(panic),
-            // Only the end of the world leaves a job behind.
+            // A job is abandoned only when the simulation ends.
             Err(_) => std::future::pending().await,
         }
     }

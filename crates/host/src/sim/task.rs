@@ -1,4 +1,4 @@
-//! Tasks that end with their process, wherever they are.
+//! Tasks that end when their process is killed, wherever they are.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use super::job::Worker;
 
 type BoxFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A process's tasks. The runtime only has their numbers, so that a kill can drop them at once.
+/// The tasks of one process. The runtime holds only their ids, so that a kill can drop them immediately.
 pub(super) struct Tasks {
     state: Mutex<State>,
     worker: Arc<Worker>,
@@ -18,14 +18,14 @@ pub(super) struct Tasks {
 #[derive(Default)]
 struct State {
     next_id: u64,
-    /// `None` while it is polled.
+    /// The tasks by id. An entry is `None` while its task is being polled.
     tasks: BTreeMap<u64, Option<BoxFuture>>,
     is_killed: bool,
-    /// While the process is suspended: who was woken meanwhile.
+    /// While the process is suspended, the wakers of the tasks that were woken in that time.
     suspended: Option<Vec<Waker>>,
 }
 
-/// One of them, as the runtime polls it.
+/// The handle through which the runtime polls one task.
 struct Task {
     id: u64,
     of: Arc<Tasks>,
@@ -36,7 +36,8 @@ impl Tasks {
         Arc::new(Self { state: Mutex::default(), worker })
     }
 
-    /// Runs `task` until it is done or the process is killed; not at all after that.
+    /// Runs `task` until it completes or the process is killed. If the process is already killed, the task
+    /// never runs.
     pub(super) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         let mut state = self.state();
         if state.is_killed {
@@ -50,7 +51,7 @@ impl Tasks {
         tokio::task::spawn(Task { id, of: self.clone() });
     }
 
-    /// Drops all tasks; the one that asks for it, if it is one of them, where it waits next.
+    /// Drops all tasks. If the caller is one of them, it is dropped at its next await.
     pub(super) fn kill(&self) {
         let tasks = {
             let mut state = self.state();
@@ -60,7 +61,7 @@ impl Tasks {
         self.worker.as_killed(|| drop(tasks));
     }
 
-    /// No task goes on until [`Tasks::resume`].
+    /// Pauses all tasks until [`Tasks::resume`].
     pub(super) fn suspend(&self) {
         self.state().suspended.get_or_insert_default();
     }
@@ -71,7 +72,7 @@ impl Tasks {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no holder panics")
+        self.state.lock().expect("the lock is not poisoned")
     }
 }
 

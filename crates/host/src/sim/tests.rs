@@ -1,4 +1,4 @@
-//! Machines that talk, are cut off from each other, and are killed.
+//! Tests of simulated machines that communicate, are partitioned from each other, and are killed.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ fn send(connection: &mut SimTransport, text: &str) {
     assert!(queue.is_empty());
 }
 
-/// The next bytes that arrive; none are the end.
+/// Receives the next bytes. An empty string means that the connection has ended.
 async fn receive(connection: &mut SimTransport) -> String {
     connection.ready(Interest { read: true, write: false }).await.unwrap();
     let mut bytes = BytesMut::with_capacity(99);
@@ -31,7 +31,7 @@ async fn pass(host: &SimHost, ms: u64) {
     host.sleep_until(host.mono().plus_ms(ms)).await;
 }
 
-/// True if nothing arrives for an hour.
+/// Returns true if nothing arrives for an hour.
 async fn is_silent(host: &SimHost, connection: &mut SimTransport) -> bool {
     tokio::select! { biased;
         _ = receive(connection) => false,
@@ -39,7 +39,7 @@ async fn is_silent(host: &SimHost, connection: &mut SimTransport) -> bool {
     }
 }
 
-/// Two machines, 10 ms from `a` to `b` and 5 ms back.
+/// Starts two machines, with a delay of 10 ms from `a` to `b` and 5 ms back.
 fn two_machines(world: &SimWorld, disk_of_b: &Arc<MemoryDisk>) -> (SimHost, SimHost) {
     let hosts = (world.start("a", Arc::default()), world.start("b", disk_of_b.clone()));
     world.set_delay_ms("a", "b", 10);
@@ -47,7 +47,7 @@ fn two_machines(world: &SimWorld, disk_of_b: &Arc<MemoryDisk>) -> (SimHost, SimH
     hosts
 }
 
-/// Answers each text with itself.
+/// Runs an echo server.
 async fn serve(host: SimHost) {
     let _lock = host.disk().lock_file(Path::new("/lock")).unwrap();
     let mut listener = host.bind("", 9092).await.unwrap();
@@ -76,11 +76,11 @@ async fn cut_and_heal(world: SimWorld) {
     send(&mut near, "ask");
     assert_eq!(receive(&mut far).await, "ask");
     send(&mut far, "answer");
-    // It is under way.
+    // The data is still in flight when the link is cut.
     world.cut("b", "a");
     assert!(is_silent(&a, &mut near).await);
     send(&mut near, "again");
-    assert_eq!(receive(&mut far).await, "again", "the other direction is whole");
+    assert_eq!(receive(&mut far).await, "again", "the other direction still works");
     send(&mut far, "!");
     world.heal("b", "a");
     assert_eq!(receive(&mut near).await, "answer!");
@@ -89,7 +89,7 @@ async fn cut_and_heal(world: SimWorld) {
 }
 
 #[test]
-fn bytes_take_their_time_and_those_on_a_cut_link_wait_until_it_heals() {
+fn data_is_delayed_and_a_cut_link_holds_it_until_it_heals() {
     let ((), trace) = run_world(1, cut_and_heal);
     let expected = "
        0 a starts
@@ -104,14 +104,14 @@ fn bytes_take_their_time_and_those_on_a_cut_link_wait_until_it_heals() {
  3600025 a 10.0.0.1:40001 -> 10.0.0.2:9092 sends 5 bytes
  3600035 b 10.0.0.1:40001 -> 10.0.0.2:9092 delivers 5 bytes
  3600035 b 10.0.0.2:9092 -> 10.0.0.1:40001 sends 1 bytes
- 3600035 b -> a is whole
+ 3600035 b -> a is healed
  3600040 a 10.0.0.2:9092 -> 10.0.0.1:40001 delivers 6 bytes
  3600040 a 10.0.0.2:9092 -> 10.0.0.1:40001 delivers 1 bytes
  3600045 a 10.0.0.2:9092 -> 10.0.0.1:40001 has ended";
     assert_eq!(trace.join("\n"), expected.trim_start_matches('\n'));
 }
 
-/// What a task has, and would put in order at a clean end.
+/// A value that a task owns and that tries to write to the disk when it is dropped.
 struct Tidy(SimHost);
 
 impl Drop for Tidy {
@@ -121,7 +121,7 @@ impl Drop for Tidy {
 }
 
 #[test]
-fn a_kill_ends_tasks_and_connections_and_the_disk_is_free_for_the_next_start() {
+fn a_kill_ends_tasks_and_connections_and_releases_the_disk() {
     run_world(1, |world| async move {
         let disk = Arc::default();
         let (a, b) = two_machines(&world, &disk);
@@ -138,10 +138,10 @@ fn a_kill_ends_tasks_and_connections_and_the_disk_is_free_for_the_next_start() {
         });
         pass(&a, 1).await;
         b.kill();
-        assert_eq!(Arc::strong_count(&held), 1, "at once");
+        assert_eq!(Arc::strong_count(&held), 1, "the task is dropped immediately");
         let late = held.clone();
         b.spawn("late", async move { drop(late) });
-        assert_eq!(Arc::strong_count(&held), 1, "nothing runs there any more");
+        assert_eq!(Arc::strong_count(&held), 1, "a killed process starts no tasks");
         assert_eq!(receive(&mut connection).await, "");
         let refused = Host::connect(&a, "b", 9092).await.err().unwrap();
         assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
@@ -160,7 +160,8 @@ fn a_task_may_kill_its_own_process() {
     run_world(1, |world| async move {
         let host = world.start("a", Arc::default());
         let held = Arc::new(());
-        let (of_task, own) = (held.clone(), host.clone());
+        let of_task = held.clone();
+        let own = host.clone();
         host.spawn("ends itself", async move {
             own.kill();
             std::future::pending::<()>().await;
@@ -174,11 +175,13 @@ fn a_task_may_kill_its_own_process() {
 
 #[test]
 fn a_kill_ends_a_job_between_two_steps() {
-    let (first, second) = (Path::new("/first"), Path::new("/second"));
+    let first = Path::new("/first");
+    let second = Path::new("/second");
     run_world_interleaved(1, |world| async move {
         let disk = Arc::new(MemoryDisk::default());
         disk.set_slow("/first", 100);
-        let (killed, other) = (world.start("a", disk.clone()), world.start("b", Arc::default()));
+        let killed = world.start("a", disk.clone());
+        let other = world.start("b", Arc::default());
         let of_task = killed.clone();
         killed.spawn("offloads", async move {
             let disk = of_task.disk();
@@ -190,14 +193,14 @@ fn a_kill_ends_a_job_between_two_steps() {
         });
         pass(&other, 50).await;
         killed.kill();
-        assert!(other.offload(Pool::Flush, || true).await, "others go on");
+        assert!(other.offload(Pool::Flush, || true).await, "other machines keep running");
         pass(&other, 100).await;
         assert!(disk.exists(first).unwrap() && !disk.exists(second).unwrap());
     });
 }
 
 #[test]
-fn who_loses_its_power_says_nothing_and_starts_on_what_was_synced() {
+fn a_power_cut_is_silent_to_peers_and_keeps_synced_data() {
     run_world(1, |world| async move {
         let (a, b) = two_machines(&world, &Arc::default());
         b.spawn("serve", serve(b.clone()));
@@ -208,18 +211,18 @@ fn who_loses_its_power_says_nothing_and_starts_on_what_was_synced() {
         let mut connection = Host::connect(&a, "b", 9092).await.unwrap();
         let left = b.cut_power();
         send(&mut connection, "ask");
-        assert!(is_silent(&a, &mut connection).await, "half open");
+        assert!(is_silent(&a, &mut connection).await, "the connection is half-open");
         let unreachable = Host::connect(&a, "b", 9092).await.err().unwrap();
         assert_eq!(unreachable.kind(), std::io::ErrorKind::TimedOut);
 
         let b = world.start("b", left);
         assert!(b.disk().exists(Path::new("/synced")).unwrap());
-        assert_eq!(receive(&mut connection).await, "", "it knows no such connection");
+        assert_eq!(receive(&mut connection).await, "", "the restarted machine resets the connection");
     });
 }
 
 #[test]
-fn nobody_connects_over_a_link_that_is_cut_in_either_direction() {
+fn connecting_times_out_if_the_link_is_cut_in_either_direction() {
     run_world(1, |world| async move {
         let (a, b) = two_machines(&world, &Arc::default());
         b.spawn("serve", serve(b.clone()));
@@ -240,7 +243,8 @@ fn nobody_connects_over_a_link_that_is_cut_in_either_direction() {
 #[test]
 fn time_passes_while_a_job_waits_and_a_kill_ends_it_between_two_steps() {
     let disk = Arc::new(MemoryDisk::default());
-    let (first, second) = (Path::new("/first"), Path::new("/second"));
+    let first = Path::new("/first");
+    let second = Path::new("/second");
     disk.set_slow("/first", 100);
     run_interleaved(1, disk.clone(), |host| async move {
         let of_job = host.disk();
@@ -250,7 +254,7 @@ fn time_passes_while_a_job_waits_and_a_kill_ends_it_between_two_steps() {
         });
         let halfway = host.mono().plus_ms(50);
         tokio::select! { biased;
-            _ = job => panic!("the disk is slow"),
+            _ = job => panic!("the job should still be waiting for the slow disk"),
             () = host.sleep_until(halfway) => {}
         }
     });

@@ -1,4 +1,4 @@
-//! What makes a run repeat itself: its clock, its random numbers and the trace of what happened.
+//! The state that makes a run reproducible: its clock, its random number generator and its event trace.
 
 use std::fmt::Arguments;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use klamm_protocol::time::MonoMs;
 use tokio::time::Instant;
 
-/// The clock, the random numbers and the trace of one run; clones share them.
+/// The clock, random number generator and trace of one run. Clones share them.
 #[derive(Clone)]
 pub(super) struct Timeline {
     run: Arc<Mutex<Run>>,
     started: Instant,
-    /// Whose events these are; empty where there is only one node.
+    /// The node whose events are recorded. It is empty in a run with only one node.
     node: Arc<str>,
 }
 
@@ -21,13 +21,13 @@ struct Run {
 }
 
 impl Timeline {
-    /// Starts now; only within a runtime, whose clock it shows.
+    /// Creates a timeline that starts now. This must be called within a runtime, whose clock it uses.
     pub(super) fn new(seed: u64) -> Self {
         let run = Run { rng: seed, trace: Vec::new() };
         Self { run: Arc::new(Mutex::new(run)), started: Instant::now(), node: "".into() }
     }
 
-    /// The same for a node, whose name stands before its events.
+    /// Returns a handle to the same timeline that prefixes its events with a node's name.
     pub(super) fn of_node(&self, name: &str) -> Self {
         Self { node: name.into(), ..self.clone() }
     }
@@ -47,7 +47,8 @@ impl Timeline {
     }
 
     pub(super) fn note(&self, event: Arguments<'_>) {
-        let (now, node) = (self.now().0, &self.node);
+        let now = self.now().0;
+        let node = &self.node;
         let space = if node.is_empty() { "" } else { " " };
         self.run().trace.push(format!("{now:>8} {node}{space}{event}"));
     }
@@ -57,6 +58,6 @@ impl Timeline {
     }
 
     fn run(&self) -> MutexGuard<'_, Run> {
-        self.run.lock().expect("no holder panics")
+        self.run.lock().expect("the lock is not poisoned")
     }
 }
