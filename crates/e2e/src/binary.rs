@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The binary: `KLAMM_BIN` where set, else the one of this profile, brought up to date by cargo.
+/// Returns the path of the binary: `KLAMM_BIN` if it is set, and otherwise the binary of the current profile,
+/// which cargo rebuilds if necessary.
 ///
 /// # Panics
-/// When it does not build.
+/// Panics if the build fails.
 pub fn klamm() -> &'static Path {
     static KLAMM: OnceLock<PathBuf> = OnceLock::new();
     KLAMM.get_or_init(|| match std::env::var_os("KLAMM_BIN") {
@@ -16,18 +17,21 @@ pub fn klamm() -> &'static Path {
     })
 }
 
-/// The root of the workspace.
+/// Returns the root directory of the workspace.
 ///
 /// # Panics
-/// Never: this crate lies two folders below it.
+/// Never panics, because this crate is two directories below the root.
 pub fn workspace_root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("two folders below the root")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("the crate is two directories below the root")
 }
 
 fn build() -> PathBuf {
     // …/target/<profile>/deps/<test>-<hash>
-    let test = std::env::current_exe().expect("the test's own path");
-    let profile_folder = test.ancestors().nth(2).expect("a profile folder above deps");
+    let test = std::env::current_exe().expect("get the path of the test binary");
+    let profile_folder = test.ancestors().nth(2).expect("the profile directory is the parent of deps");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--locked", "--package", "klamm"]).current_dir(workspace_root());
@@ -37,6 +41,6 @@ fn build() -> PathBuf {
     if let Some(target) = profile_folder.parent() {
         command.arg("--target-dir").arg(target);
     }
-    assert!(command.status().expect("run cargo build").success(), "the klamm binary does not build");
+    assert!(command.status().expect("run cargo build").success(), "failed to build the klamm binary");
     profile_folder.join("klamm")
 }

@@ -1,7 +1,8 @@
-//! A broker as a process: start, kill, stop, and where to reach it.
+//! Runs a broker as a child process: starts, kills and stops it, and reports its addresses.
 //!
-//! The contract with the binary: `klamm serve` prints a line with each bound address, `PLAINTEXT://127.0.0.1:PORT`
-//! (the real port where 0 was asked for), on standard output once it accepts connections.
+//! This module relies on one behaviour of the binary. Once `klamm serve` accepts connections, it prints a
+//! line for each bound address on standard output, such as `PLAINTEXT://127.0.0.1:PORT`. If port 0 was
+//! configured, the line has the actual port.
 
 use crate::process::Lines;
 use crate::small_disk::SmallDisk;
@@ -16,22 +17,22 @@ use std::sync::Mutex;
 use std::time::Instant;
 use tempfile::TempDir;
 
-/// The setting for the HTTP port (metrics, health); every test broker takes a port of its own.
+/// The setting for the HTTP listener (metrics, health). Port 0 gives every test broker a different port.
 const HTTP_LISTENER: (&str, &str) = ("klamm.http.listener", "127.0.0.1:0");
 
-/// How to start a broker.
+/// Options for starting a broker.
 #[derive(Clone, Debug)]
 pub struct Options {
     place: Place,
     settings: Vec<(String, String)>,
     arguments: Vec<String>,
-    /// The program and its first arguments; empty for the binary under test.
+    /// The program to run and its leading arguments. If this is empty, the binary under test runs.
     launcher: Vec<OsString>,
     has_default_http: bool,
     has_default_registry: bool,
 }
 
-/// Where it listens and keeps its data.
+/// The source of the broker's listener and data directory settings.
 #[derive(Clone, Debug)]
 enum Place {
     Own { data: PathBuf, port: u16 },
@@ -39,7 +40,7 @@ enum Place {
 }
 
 impl Options {
-    /// A broker on port 0 with its data in `data`.
+    /// Returns options for a broker that listens on port 0 and keeps its data in `data`.
     pub fn new(data: &Path) -> Self {
         Self {
             place: Place::Own { data: data.to_path_buf(), port: 0 },
@@ -51,7 +52,7 @@ impl Options {
         }
     }
 
-    /// A broker as a `server.properties` has it.
+    /// Returns options for a broker that is configured by a `server.properties` file.
     pub fn of_file(properties: &Path) -> Self {
         let place = Place::File(properties.to_path_buf());
         Self {
@@ -64,23 +65,25 @@ impl Options {
         }
     }
 
-    /// Listens on `port`, so that a restarted broker is found again by running clients.
+    /// Listens on `port`, so that running clients can reconnect after the broker restarts.
     ///
     /// # Panics
-    /// When a file says where.
+    /// Panics if the options come from a properties file.
     pub fn port(mut self, port: u16) -> Self {
-        let Place::Own { port: own, .. } = &mut self.place else { panic!("the file names the port") };
+        let Place::Own { port: own, .. } = &mut self.place else {
+            panic!("the port must be set in the properties file")
+        };
         *own = port;
         self
     }
 
-    /// Says nothing about the HTTP port.
+    /// Leaves the HTTP listener at its default.
     pub fn default_http(mut self) -> Self {
         self.has_default_http = true;
         self
     }
 
-    /// Says nothing about the schema registry's port.
+    /// Leaves the schema registry listener at its default.
     pub fn default_registry(mut self) -> Self {
         self.has_default_registry = true;
         self
@@ -92,19 +95,20 @@ impl Options {
         self
     }
 
-    /// Adds an argument as it is.
+    /// Adds a command-line argument verbatim.
     pub fn argument(mut self, argument: &str) -> Self {
         self.arguments.push(argument.to_owned());
         self
     }
 
-    /// Runs these words in place of the binary under test: another release, or a wrapper followed by the binary.
+    /// Runs this command line instead of the binary under test. It can name another release, or a wrapper
+    /// followed by the binary.
     pub fn launcher(mut self, words: &[OsString]) -> Self {
         self.launcher = words.to_vec();
         self
     }
 
-    /// The command line, not yet started.
+    /// Builds the command without starting it.
     pub fn command(&self) -> Command {
         let Some((program, arguments)) = self.launcher.split_first() else {
             return self.complete(Command::new(crate::binary::klamm()));
@@ -136,7 +140,7 @@ impl Options {
         for (key, value) in &self.settings {
             set(key, value);
         }
-        // A test owns its directory and its environment: nothing of the developer's leaks in.
+        // Keep the developer's environment variables and working directory from affecting the test.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("KAFKA_") {
                 command.env_remove(name);
@@ -146,25 +150,25 @@ impl Options {
         command
     }
 
-    /// Starts the broker and waits until it says where it listens.
+    /// Starts the broker and waits until it prints its address.
     ///
     /// # Panics
-    /// When it does not, with all it said.
+    /// Panics with the broker's output if it does not print an address in time.
     pub fn start(&self) -> Broker {
         start(self.command())
     }
 
-    /// As [`Options::start`], with this `KLAMM_LOG`.
+    /// Like [`Options::start`], but sets `KLAMM_LOG` to `level`.
     pub fn start_logging(&self, level: &str) -> Broker {
         let mut command = self.command();
         command.env("KLAMM_LOG", level);
         start(command)
     }
 
-    /// The same where `disk` is mounted.
+    /// Like [`Options::start`], but runs the broker in the namespace where `disk` is mounted.
     ///
     /// # Panics
-    /// As [`Options::start`].
+    /// Panics under the same conditions as [`Options::start`].
     pub fn start_on(&self, disk: &SmallDisk) -> Broker {
         start(self.complete(disk.command(crate::binary::klamm())))
     }
@@ -187,7 +191,7 @@ fn start(mut command: Command) -> Broker {
     Broker { process: Process::Own { child, stdout, stderr }, address, folder: None }
 }
 
-/// A running broker. Dropped, it is killed.
+/// A running broker. Dropping it kills the process.
 pub struct Broker {
     process: Process,
     address: SocketAddr,
@@ -200,11 +204,11 @@ enum Process {
 }
 
 impl Broker {
-    /// A broker with default settings and a temporary directory of its own; or the one that `KLAMM_E2E_BOOTSTRAP`
-    /// names.
+    /// Starts a broker with default settings in a new temporary directory. If `KLAMM_E2E_BOOTSTRAP` is set,
+    /// returns a handle to that external broker instead.
     ///
     /// # Panics
-    /// When it does not start.
+    /// Panics if the broker does not start.
     pub fn start() -> Self {
         if let Some(address) = outside() {
             return Self { process: Process::Outside, address, folder: None };
@@ -215,22 +219,22 @@ impl Broker {
         broker
     }
 
-    /// Where clients begin, as `bootstrap.servers` wants it.
+    /// Returns the broker's address as a value for `bootstrap.servers`.
     pub fn bootstrap(&self) -> String {
         self.address.to_string()
     }
 
-    /// Where it listens.
+    /// Returns the address that the broker listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The temporary directory's data folder of a broker started by [`Broker::start`], `None` for an outside one.
+    /// Returns the data directory of a broker started by [`Broker::start`], or `None` for an external broker.
     pub fn data(&self) -> Option<PathBuf> {
         self.folder.as_ref().map(|folder| folder.path().join("data"))
     }
 
-    /// The process id, `None` for an outside broker.
+    /// Returns the process ID, or `None` for an external broker.
     pub fn process_id(&self) -> Option<u32> {
         match &self.process {
             Process::Own { child, .. } => Some(child.id()),
@@ -238,7 +242,7 @@ impl Broker {
         }
     }
 
-    /// Everything it wrote to standard output and standard error so far.
+    /// Returns everything that the broker has written to standard output and standard error so far.
     pub fn output(&self) -> String {
         match &self.process {
             Process::Own { stdout, stderr, .. } => format!("{}\n{}", stdout.text(), stderr.text()),
@@ -246,27 +250,27 @@ impl Broker {
         }
     }
 
-    /// The first line of its output that has all `words`, waited for: output arrives after the first line that says
-    /// where it listens.
+    /// Waits for the first line of output that contains all of `words`, and returns it. Waiting is necessary
+    /// because startup returns at the first line with an address, and more output follows.
     ///
     /// # Panics
-    /// When none comes in time.
+    /// Panics if no such line appears in time.
     pub fn line_with(&self, words: &[&str]) -> String {
         let line = crate::wait::until_by(Instant::now() + DEADLINE, || {
             self.output().lines().find(|line| words.iter().all(|word| line.contains(word))).map(str::to_owned)
         });
-        line.unwrap_or_else(|| panic!("no line with all of {words:?} in:\n{}", self.output()))
+        line.unwrap_or_else(|| panic!("no line contains all of {words:?} in:\n{}", self.output()))
     }
 
-    /// The URL of its console.
+    /// Returns the URL of the broker's console.
     pub fn console(&self) -> String {
         self.line_with(&["  console    http"]).replace("console", "").trim().to_owned()
     }
 
-    /// The whole response of its HTTP port to a GET without credentials.
+    /// Sends a GET request without credentials to the HTTP listener and returns the entire response.
     ///
     /// # Panics
-    /// When there is none.
+    /// Panics if the request fails.
     pub fn http_get(&self, path: &str) -> String {
         let line = self.line_with(&["http", "/metrics"]);
         let address = line.split('/').nth(2).expect("a URL").parse().expect("an address");
@@ -275,47 +279,51 @@ impl Broker {
         std::io::read_to_string(stream).expect("read the response")
     }
 
-    /// The URL of its schema registry.
+    /// Returns the URL of the broker's schema registry.
     pub fn registry(&self) -> String {
         self.line_with(&["  registry   http"]).replace("registry", "").trim().to_owned()
     }
 
-    /// SIGKILL, and gone when this returns.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Panics
-    /// For an outside broker.
+    /// Panics if the broker is external.
     pub fn kill_9(mut self) {
-        let Process::Own { child, .. } = &mut self.process else { panic!("not ours to kill") };
+        let Process::Own { child, .. } = &mut self.process else { panic!("cannot kill an external broker") };
         child.kill().expect("kill the broker");
         child.wait().expect("wait for the broker");
     }
 
-    /// SIGTERM, and gone when this returns.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Panics
-    /// When it does not end in time.
+    /// Panics if the process does not exit in time.
     pub fn stop_gracefully(self) -> ExitStatus {
         self.signal_and_wait(Signal::TERM)
     }
 
-    /// Sends `signal`.
+    /// Sends `signal` to the process.
     ///
     /// # Panics
-    /// For an outside broker.
+    /// Panics if the broker is external.
     pub fn signal(&self, signal: Signal) {
-        let Process::Own { child, .. } = &self.process else { panic!("not ours to signal") };
+        let Process::Own { child, .. } = &self.process else { panic!("cannot signal an external broker") };
         kill_process(pid(child), signal).expect("signal the broker");
     }
 
-    /// Sends `signal` and waits for the end.
+    /// Sends `signal` and waits for the process to exit.
     ///
     /// # Panics
-    /// When it does not end in time, or for an outside broker.
+    /// Panics if the process does not exit in time, or if the broker is external.
     pub fn signal_and_wait(mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);
-        let Process::Own { child, stderr, .. } = &mut self.process else { panic!("not ours to stop") };
+        let Process::Own { child, stderr, .. } = &mut self.process else {
+            panic!("cannot stop an external broker")
+        };
         let ended = crate::wait::until_by(Instant::now() + DEADLINE, || child.try_wait().expect("wait"));
-        ended.unwrap_or_else(|| panic!("no end within {DEADLINE:?} after {signal:?}\n{}", stderr.text()))
+        ended.unwrap_or_else(|| {
+            panic!("the broker did not exit within {DEADLINE:?} after {signal:?}\n{}", stderr.text())
+        })
     }
 }
 
@@ -333,29 +341,32 @@ impl Drop for Broker {
     }
 }
 
-/// The outside broker of `KLAMM_E2E_BOOTSTRAP`.
+/// Returns the address of the external broker in `KLAMM_E2E_BOOTSTRAP`, if that variable is set.
 pub fn outside() -> Option<SocketAddr> {
     let address = std::env::var("KLAMM_E2E_BOOTSTRAP").ok()?;
-    Some(address.parse().expect("KLAMM_E2E_BOOTSTRAP is IP:PORT"))
+    Some(address.parse().expect("KLAMM_E2E_BOOTSTRAP must have the form IP:PORT"))
 }
 
-/// A fresh temporary directory.
+/// Creates a temporary directory.
 ///
 /// # Panics
-/// When none can be made.
+/// Panics if the directory cannot be created.
 pub fn folder() -> TempDir {
-    tempfile::Builder::new().prefix("klamm-e2e-").tempdir().expect("make a temporary directory")
+    tempfile::Builder::new().prefix("klamm-e2e-").tempdir().expect("create a temporary directory")
 }
 
-/// A port that nobody else is given: below the range of ephemeral ports, checked to be free, spread by process id so
-/// that parallel test processes look at different ones.
+/// Reserves a free port that no other test receives.
+///
+/// The port is below the ephemeral range. The search starts at a position derived from the process ID, so
+/// that parallel test processes try different ports.
 ///
 /// # Panics
-/// When none is free.
+/// Panics if no port is free.
 pub fn reserve_port() -> u16 {
     const FIRST: u16 = 20_000;
     const COUNT: u16 = 10_000;
-    /// A UDP socket with the same number claims the port against other test processes until this one ends.
+    /// A UDP socket on the same port number keeps other test processes from reserving the port until this
+    /// process exits.
     static CLAIMS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     let start = u16::try_from(std::process::id() % u32::from(COUNT)).expect("below 10,000");
     for step in 0..COUNT {
@@ -363,24 +374,24 @@ pub fn reserve_port() -> u16 {
         if let Ok(claim) = UdpSocket::bind(("127.0.0.1", port))
             && TcpListener::bind(("127.0.0.1", port)).is_ok()
         {
-            CLAIMS.lock().expect("nothing panics with the lock").push(claim);
+            CLAIMS.lock().expect("the lock is not poisoned").push(claim);
             return port;
         }
     }
     panic!("no free port")
 }
 
-/// The resident memory of a process in bytes (Linux).
+/// Returns the resident memory of a process in bytes (Linux only).
 pub fn resident_bytes(process_id: u32) -> Option<u64> {
     status_bytes(process_id, "VmRSS:")
 }
 
-/// The highest resident memory a process ever had in bytes (Linux).
+/// Returns the peak resident memory of a process in bytes (Linux only).
 pub fn resident_bytes_peak(process_id: u32) -> Option<u64> {
     status_bytes(process_id, "VmHWM:")
 }
 
-/// The size of a process's address space in bytes (Linux).
+/// Returns the size of a process's address space in bytes (Linux only).
 pub fn address_space_bytes(process_id: u32) -> Option<u64> {
     status_bytes(process_id, "VmSize:")
 }
@@ -392,7 +403,7 @@ fn status_bytes(process_id: u32, field: &str) -> Option<u64> {
 }
 
 fn bound_address(line: &str) -> Option<SocketAddr> {
-    // Names of listeners are in upper case, unlike that of HTTP.
+    // Listener names are in upper case, which distinguishes them from `http://`.
     let (at, _) =
         line.match_indices("://").find(|(at, _)| line[..*at].ends_with(|c: char| c.is_ascii_uppercase()))?;
     let address: String =
@@ -402,7 +413,7 @@ fn bound_address(line: &str) -> Option<SocketAddr> {
 }
 
 fn pid(child: &Child) -> Pid {
-    Pid::from_raw(i32::try_from(child.id()).expect("a process id")).expect("not 0")
+    Pid::from_raw(i32::try_from(child.id()).expect("a process id")).expect("a process id is not 0")
 }
 
 #[cfg(test)]
@@ -410,7 +421,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_banner_gives_the_address() {
+    fn the_address_is_parsed_from_the_startup_banner() {
         let expected = Some("127.0.0.1:4321".parse().unwrap());
         assert_eq!(bound_address("  Kafka   PLAINTEXT://127.0.0.1:4321"), expected);
         assert_eq!(bound_address("listening on PLAINTEXT://127.0.0.1:4321, data in /tmp/x"), expected);

@@ -1,12 +1,12 @@
-//! The folder for what tests download: Kafka's jars and Python's packages. It is shared by all runs on a machine.
+//! The download cache for Kafka's jars and Python packages. All test runs on a machine share it.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// `~/.cache/klamm-interop`, created if it is missing.
+/// Returns `~/.cache/klamm-interop`, creating it if it is missing.
 ///
 /// # Panics
-/// Panics if the folder cannot be created.
+/// Panics if the directory cannot be created.
 pub fn folder() -> PathBuf {
     let home = std::env::var_os("HOME").map_or_else(std::env::temp_dir, PathBuf::from);
     let folder = home.join(".cache/klamm-interop");
@@ -14,7 +14,8 @@ pub fn folder() -> PathBuf {
     folder
 }
 
-/// Runs `fill` unless an earlier call for the same `entry` has finished. Tests in other processes wait meanwhile.
+/// Runs `fill` unless an earlier call for the same `entry` has completed. Tests in other processes block
+/// while it runs.
 ///
 /// Returns `None` if `fill` does, which leaves the entry unfilled.
 ///

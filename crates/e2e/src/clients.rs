@@ -1,4 +1,4 @@
-//! librdkafka clients, configured the way the tests need them.
+//! librdkafka clients, configured for the tests.
 
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::{ClientContext, DefaultClientContext};
@@ -12,50 +12,50 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long one client operation may take.
+/// The timeout for one client operation.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the broker answered for one record.
+/// The delivery result of one record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// Acknowledged at this partition and offset.
+    /// The record was acknowledged at this partition and offset.
     Acknowledged(i32, i64),
-    /// Refused, with the client's words.
+    /// The record failed with this client error message.
     Failed(String),
 }
 
-/// Collects the deliveries of a producer, each under the number given at sending.
+/// Collects a producer's delivery results, each with the number that the record was sent with.
 #[derive(Clone, Default)]
 pub struct Deliveries(Arc<Mutex<Vec<(usize, Delivery)>>>);
 
 impl Deliveries {
-    /// Those so far, in the order in which they came.
+    /// Returns the results collected so far, in order of arrival.
     ///
     /// # Panics
-    /// When another thread panicked.
+    /// Panics if the lock is poisoned.
     pub fn so_far(&self) -> Vec<(usize, Delivery)> {
         self.0.lock().expect("deliveries").clone()
     }
 
-    /// Those since the last call.
+    /// Removes and returns the results collected since the last call.
     ///
     /// # Panics
-    /// When another thread panicked.
+    /// Panics if the lock is poisoned.
     pub fn take(&self) -> Vec<(usize, Delivery)> {
         std::mem::take(&mut self.0.lock().expect("deliveries"))
     }
 
-    /// How many there are so far.
+    /// Returns the number of results collected so far.
     ///
     /// # Panics
-    /// When another thread panicked.
+    /// Panics if the lock is poisoned.
     pub fn count(&self) -> usize {
         self.0.lock().expect("deliveries").len()
     }
 }
 
 impl ClientContext for Deliveries {
-    // Lost connections are what some tests are about: not worth a line on standard error each.
+    // Some tests drop connections on purpose, so do not print each error to standard error.
     fn error(&self, _error: rdkafka::error::KafkaError, _reason: &str) {}
     fn log(&self, _level: rdkafka::config::RDKafkaLogLevel, _fac: &str, _message: &str) {}
 }
@@ -72,7 +72,7 @@ impl ProducerContext for Deliveries {
     }
 }
 
-/// A configuration with nothing but the address and quick reconnects.
+/// Returns a minimal client configuration: the bootstrap address and a short reconnect backoff.
 pub fn config(bootstrap: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
     config
@@ -83,23 +83,23 @@ pub fn config(bootstrap: &str) -> ClientConfig {
     config
 }
 
-/// An idempotent producer with `acks=all`.
+/// Creates an idempotent producer with `acks=all`.
 ///
 /// # Panics
-/// When librdkafka refuses the settings.
+/// Panics if librdkafka rejects the settings.
 pub fn producer(bootstrap: &str, settings: &[(&str, &str)]) -> BaseProducer<Deliveries> {
     let mut config = config(bootstrap);
     config.set("enable.idempotence", "true").set("acks", "all").set("linger.ms", "1");
     for (key, value) in settings {
         config.set(*key, *value);
     }
-    config.create_with_context(Deliveries::default()).expect("make a producer")
+    config.create_with_context(Deliveries::default()).expect("create a producer")
 }
 
-/// Queues one record, serving deliveries while the queue is full.
+/// Queues one record. While the queue is full, it polls for delivery results.
 ///
 /// # Panics
-/// When the producer refuses it for another reason.
+/// Panics if the producer rejects the record for any other reason.
 pub fn send(producer: &BaseProducer<Deliveries>, record: BaseRecord<'_, [u8], [u8], Box<usize>>) {
     let mut record = record;
     loop {
@@ -116,21 +116,22 @@ pub fn send(producer: &BaseProducer<Deliveries>, record: BaseRecord<'_, [u8], [u
     }
 }
 
-/// Sends everything queued and waits for all answers.
+/// Sends all queued records and waits for their delivery results.
 ///
 /// # Panics
-/// When they do not come in time.
+/// Panics if the results do not arrive in time.
 pub fn flush(producer: &BaseProducer<Deliveries>) {
     producer.flush(TIMEOUT).expect("flush");
 }
 
-/// A consumer for assigned partitions: no group is joined, nothing is committed.
+/// Creates a consumer for manually assigned partitions. It joins no group and commits no offsets.
 ///
 /// # Panics
-/// When librdkafka refuses the settings.
+/// Panics if librdkafka rejects the settings.
 pub fn consumer(bootstrap: &str, settings: &[(&str, &str)]) -> BaseConsumer {
     let mut config = config(bootstrap);
-    // librdkafka wants a group id before it lets anybody assign; no coordinator is asked for anything.
+    // librdkafka requires a group ID even for manual assignment. The consumer sends no requests to a
+    // coordinator.
     config
         .set("group.id", "assigned-only")
         .set("enable.auto.commit", "false")
@@ -142,13 +143,13 @@ pub fn consumer(bootstrap: &str, settings: &[(&str, &str)]) -> BaseConsumer {
     for (key, value) in settings {
         config.set(*key, *value);
     }
-    config.create().expect("make a consumer")
+    config.create().expect("create a consumer")
 }
 
-/// Assigns one partition from `offset` on.
+/// Assigns one partition to the consumer, starting at `offset`.
 ///
 /// # Panics
-/// When the client refuses.
+/// Panics if the client rejects the assignment.
 pub fn assign(consumer: &BaseConsumer, topic: &str, partition: i32, offset: Offset) {
     let mut list = TopicPartitionList::new();
     list.add_partition_offset(topic, partition, offset).expect("a partition");
@@ -158,7 +159,7 @@ pub fn assign(consumer: &BaseConsumer, topic: &str, partition: i32, offset: Offs
 /// Reads the assigned partition to its end.
 ///
 /// # Panics
-/// On an error, or when the end does not come in time.
+/// Panics on a consumer error, or if the end is not reached in time.
 pub fn read_to_end(consumer: &BaseConsumer, mut each: impl FnMut(&BorrowedMessage<'_>)) {
     let deadline = Instant::now() + 3 * TIMEOUT;
     while Instant::now() < deadline {
@@ -170,13 +171,13 @@ pub fn read_to_end(consumer: &BaseConsumer, mut each: impl FnMut(&BorrowedMessag
             None => {}
         }
     }
-    panic!("no end of the partition in time");
+    panic!("timed out before reaching the end of the partition");
 }
 
-/// All records of one partition from `offset` to its end.
+/// Reads all records of one partition from `offset` to its end.
 ///
 /// # Panics
-/// As [`read_to_end`].
+/// Panics under the same conditions as [`read_to_end`].
 pub fn read_partition(bootstrap: &str, topic: &str, partition: i32, offset: Offset) -> Vec<OwnedMessage> {
     let consumer = consumer(bootstrap, &[]);
     assign(&consumer, topic, partition, offset);
@@ -185,18 +186,18 @@ pub fn read_partition(bootstrap: &str, topic: &str, partition: i32, offset: Offs
     records
 }
 
-/// An admin client.
+/// Creates an admin client.
 ///
 /// # Panics
-/// When librdkafka refuses the settings.
+/// Panics if librdkafka rejects the settings.
 pub fn admin(bootstrap: &str) -> AdminClient<DefaultClientContext> {
-    config(bootstrap).create().expect("make an admin client")
+    config(bootstrap).create().expect("create an admin client")
 }
 
-/// Runs one of the admin client's futures to its end.
+/// Runs one of the admin client's futures to completion.
 ///
 /// # Panics
-/// When no runtime can be made.
+/// Panics if a runtime cannot be created.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
 }
@@ -204,17 +205,18 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// Creates a topic.
 ///
 /// # Panics
-/// When the broker refuses.
+/// Panics if the broker rejects the request.
 pub fn create_topic(bootstrap: &str, topic: &str, partitions: i32, settings: &[(&str, &str)]) {
     create(bootstrap, NewTopic::new(topic, partitions, TopicReplication::Fixed(-1)), settings);
 }
 
-/// Creates a topic whose partitions have these `replicas`, each the one first that is to lead.
+/// Creates a topic with the given replica assignment. The first replica of each partition is its preferred
+/// leader.
 ///
 /// # Panics
-/// When the broker refuses.
+/// Panics if the broker rejects the request.
 pub fn create_topic_on(bootstrap: &str, topic: &str, replicas: &[&[i32]], settings: &[(&str, &str)]) {
-    let partitions = i32::try_from(replicas.len()).expect("a few partitions");
+    let partitions = i32::try_from(replicas.len()).expect("the partition count fits in an i32");
     create(bootstrap, NewTopic::new(topic, partitions, TopicReplication::Variable(replicas)), settings);
 }
 
@@ -227,7 +229,7 @@ fn create<'a>(bootstrap: &str, mut new: NewTopic<'a>, settings: &[(&'a str, &'a 
     assert_eq!(results, [Ok(new.name.to_owned())]);
 }
 
-/// How many replicas of each partition are in sync; none if nobody says so.
+/// Returns the ISR size of each partition, or an empty list if the metadata request fails.
 pub fn in_sync(bootstrap: &str, topic: &str) -> Vec<usize> {
     let Ok(metadata) = consumer(bootstrap, &[]).fetch_metadata(Some(topic), Duration::from_secs(5)) else {
         return Vec::new();
@@ -236,7 +238,7 @@ pub fn in_sync(bootstrap: &str, topic: &str) -> Vec<usize> {
     partitions.into_iter().flatten().map(|partition| partition.isr().len()).collect()
 }
 
-/// A topic name that no other test uses, so that tests may share a broker.
+/// Returns a topic name that no other test uses, so that tests can share a broker.
 pub fn unique_topic(stem: &str) -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     format!("{stem}-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))

@@ -1,6 +1,8 @@
-//! Nodes of either make as processes, from the same files: three that vote, and brokers beside them.
+//! A cluster of Klamm or Kafka processes: three voters and any number of additional brokers. Both
+//! implementations use the same configuration files.
 //!
-//! The checks of exactly-once run against any such cluster, so that what they ask of Klamm is known to hold for Kafka.
+//! The exactly-once checks run against any such cluster, which confirms that Kafka meets the requirements
+//! that they place on Klamm.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -15,15 +17,16 @@ use crate::link::{self, Switch};
 use crate::server::Product;
 use crate::{clients, wait};
 
-/// The first so many nodes are controllers, too.
+/// The number of nodes, counted from the first, that are also controllers.
 const VOTERS: usize = 3;
-/// Virtual machines that start on a machine busy with other tests.
+/// Long enough for JVMs to start on a machine that is busy with other tests.
 const LIMIT: Duration = Duration::from_secs(180);
-/// Who is gone or behind is noticed soon, and leaders return soon: every node has something to lose.
+/// Short timeouts, so that a dead or lagging node is detected quickly. Leadership also returns to the
+/// preferred replicas quickly, so that a fault on any node affects some partitions.
 const SOON: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\nreplica.lag.time.max.ms=4000\n\
                     leader.imbalance.check.interval.seconds=2\n";
 
-/// The nodes, numbered from 0. Dropped, they are killed.
+/// A running cluster whose nodes are indexed from 0. Dropping it kills the nodes.
 pub struct Cluster<'a> {
     nodes: Vec<Node<'a>>,
 }
@@ -33,14 +36,14 @@ pub struct Cluster<'a> {
 pub struct Machine<'a> {
     /// Klamm or Kafka.
     pub product: Product<'a>,
-    /// The address that it listens on.
+    /// The address that the node listens on.
     pub host: String,
-    /// For Klamm, the words of [`Options::launcher`].
+    /// The command line passed to [`Options::launcher`]. It applies only to Klamm.
     pub launcher: Vec<OsString>,
 }
 
 impl<'a> Machine<'a> {
-    /// A plain process on loopback.
+    /// Returns the specification of an ordinary process on the loopback interface.
     pub fn local(product: Product<'a>) -> Self {
         Self { product, host: "127.0.0.1".to_owned(), launcher: Vec::new() }
     }
@@ -76,11 +79,13 @@ enum Running {
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts a node of each of `products` in `folder`, and waits until all serve. With `has_links` they are reached over
-    /// links that [`Cluster::set_cut_off`] cuts; a dead node is then known by its session alone.
+    /// Starts one node in `folder` for each entry of `products`, and waits until all of them are serving.
+    ///
+    /// With `has_links`, the nodes are reached through proxy links that [`Cluster::set_isolated`] can block.
+    /// A dead node is then detected only when its session expires.
     ///
     /// # Panics
-    /// When they do not start.
+    /// Panics if the nodes do not start.
     pub fn start(
         products: &[Product<'a>],
         folder: &Path,
@@ -91,7 +96,8 @@ impl<'a> Cluster<'a> {
         Self::start_on(&machines, folder, has_links, settings)
     }
 
-    /// The same with a node on each of `machines`. Links exist on loopback only.
+    /// Like [`Cluster::start`], but starts one node for each entry of `specs`. Proxy links work only on the
+    /// loopback interface.
     ///
     /// # Panics
     /// Panics if the nodes do not start.
@@ -113,7 +119,8 @@ impl<'a> Cluster<'a> {
         let more: String = settings.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
         let node = |(index, machine): (usize, &Machine<'a>)| {
             let host = &machine.host;
-            let (id, own_port) = (index + 1, reserve_port());
+            let id = index + 1;
+            let own_port = reserve_port();
             let (roles, listener) = match controller_ports.get(index) {
                 Some(port) => ("broker,controller", format!(",CONTROLLER://{host}:{port}")),
                 None => ("broker", String::new()),
@@ -145,35 +152,40 @@ impl<'a> Cluster<'a> {
         this
     }
 
-    /// How many nodes it has.
+    /// Returns the number of nodes.
     pub fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Where clients begin.
+    /// Returns the addresses of all nodes as a value for `bootstrap.servers`.
     pub fn bootstrap(&self) -> String {
         self.nodes.iter().map(Node::address).collect::<Vec<_>>().join(",")
     }
 
-    /// The URL of a node's schema registry, until its next start.
+    /// Returns the URL of a node's schema registry, which is valid until the node restarts.
     ///
     /// # Panics
-    /// Unless Klamm runs there.
+    /// Panics unless the node is a running Klamm broker.
     pub fn registry(&self, index: usize) -> String {
-        let Some(Running::Klamm(broker)) = &self.nodes[index].running else { panic!("no Klamm runs there") };
+        let Some(Running::Klamm(broker)) = &self.nodes[index].running else {
+            panic!("the node is not a running Klamm broker")
+        };
         broker.registry()
     }
 
-    /// The same of its console.
+    /// Returns the URL of a node's console, under the same conditions as [`Cluster::registry`].
     pub fn console(&self, index: usize) -> String {
-        let Some(Running::Klamm(broker)) = &self.nodes[index].running else { panic!("no Klamm runs there") };
+        let Some(Running::Klamm(broker)) = &self.nodes[index].running else {
+            panic!("the node is not a running Klamm broker")
+        };
         broker.console()
     }
 
-    /// Starts what does not run, all at once, since each may wait for a majority; returns when all are in sync.
+    /// Starts all stopped nodes and waits until all replicas are in sync. The nodes start concurrently,
+    /// because each may wait for a majority.
     ///
     /// # Panics
-    /// When that does not come.
+    /// Panics if the replicas are not in sync in time.
     pub fn start_stopped(&mut self) {
         std::thread::scope(|scope| {
             for node in self.nodes.iter_mut().filter(|node| node.running.is_none()) {
@@ -183,16 +195,16 @@ impl<'a> Cluster<'a> {
         self.wait_for_all_in_sync();
     }
 
-    /// Starts a stopped node with the binary under test, and returns as soon as it serves.
+    /// Starts a stopped node with the binary under test, and returns as soon as it is serving.
     pub fn start_upgraded(&mut self, index: usize) {
         self.nodes[index].machine.launcher.clear();
         self.nodes[index].start();
     }
 
-    /// Waits until every node tells of all brokers, and of no replica that is behind.
+    /// Waits until the metadata of every node lists all brokers and shows every replica in the ISR.
     ///
     /// # Panics
-    /// When that does not come.
+    /// Panics if that does not happen in time.
     pub fn wait_for_all_in_sync(&self) {
         for node in &self.nodes {
             let is_well = wait::until_by(Instant::now() + LIMIT, || {
@@ -203,40 +215,45 @@ impl<'a> Cluster<'a> {
                     partitions.all(|partition| partition.isr().len() == partition.replicas().len());
                 (is_in_sync && metadata.brokers().len() == self.nodes.len()).then_some(())
             });
-            assert!(is_well.is_some(), "by {} not all are in sync", node.properties.display());
+            assert!(
+                is_well.is_some(),
+                "the node configured by {} reports missing brokers or out-of-sync replicas",
+                node.properties.display()
+            );
         }
     }
 
-    /// SIGKILL, and gone when this returns.
+    /// Sends SIGKILL to a node and waits for it to exit.
     pub fn kill_9(&mut self, index: usize) {
         self.nodes[index].running = None;
     }
 
-    /// SIGTERM, and gone when this returns.
+    /// Sends SIGTERM to a node and waits for it to exit.
     ///
     /// # Panics
-    /// When it does not end well.
+    /// Panics if the node does not exit cleanly.
     pub fn stop(&mut self, index: usize) {
-        match self.nodes[index].running.take().expect("it runs") {
+        match self.nodes[index].running.take().expect("the node is running") {
             Running::Klamm(broker) => assert!(broker.stop_gracefully().success()),
             Running::Kafka(kafka) => kafka.stop(),
         }
     }
 
-    /// SIGSTOP or SIGCONT.
+    /// Suspends a node with SIGSTOP or resumes it with SIGCONT.
     ///
     /// # Panics
-    /// When it does not run.
+    /// Panics if the node is not running.
     pub fn set_suspended(&self, index: usize, is_suspended: bool) {
-        let id = match self.nodes[index].running.as_ref().expect("it runs") {
-            Running::Klamm(broker) => broker.process_id().expect("ours"),
+        let id = match self.nodes[index].running.as_ref().expect("the node is running") {
+            Running::Klamm(broker) => broker.process_id().expect("the broker is a child process"),
             Running::Kafka(kafka) => kafka.process_id(),
         };
-        let id = Pid::from_raw(i32::try_from(id).expect("a process id")).expect("not 0");
+        let id = Pid::from_raw(i32::try_from(id).expect("a process id")).expect("a process id is not 0");
         kill_process(id, if is_suspended { Signal::STOP } else { Signal::CONT }).expect("signal a node");
     }
 
-    /// Nobody reaches this node, which goes on and reaches the others.
+    /// Blocks or unblocks all connections to a node. The node keeps running and can still connect to the
+    /// others.
     pub fn set_cut_off(&self, index: usize, is_cut: bool) {
         self.nodes[index].switch.set_cut(is_cut);
     }

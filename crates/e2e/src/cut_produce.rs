@@ -1,7 +1,9 @@
-//! Idempotent produce while connections are cut, and the comparison of what was sent with what is there.
+//! Runs an idempotent producer while its connections are dropped, and compares the records sent with the
+//! records in the log.
 //!
-//! Records are numbers: record n goes to partition n mod the number of partitions, so a partition holds its numbers in
-//! rising order, each once, from offset 0 on. Anything else is counted under the name of what went wrong.
+//! Each record is a number, and record n goes to partition n modulo the partition count. A partition must
+//! therefore hold its numbers in ascending order, each exactly once, starting at offset 0. Every deviation is
+//! counted by kind.
 
 use crate::broker::reserve_port;
 use crate::clients::{self, Deliveries, Delivery};
@@ -16,30 +18,31 @@ use std::time::{Duration, Instant};
 
 const PARTITIONS: u64 = 3;
 const PRODUCE: &[i16] = &[0];
-/// Progress within this time, or something hangs.
+/// If no delivery result arrives for this long, the run is considered hung.
 const STALL: Duration = Duration::from_secs(60);
 
-/// What a run found.
+/// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Records that are there.
+    /// The number of records read back.
     pub read: u64,
-    /// Numbers that are there more than once: each copy after the first.
+    /// The number of extra copies of records that are in the log more than once.
     pub duplicates: u64,
-    /// Numbers that are nowhere.
+    /// The number of records that are missing from the log.
     pub lost: u64,
-    /// Numbers behind a higher one.
+    /// The number of records that follow a higher number.
     pub out_of_order: u64,
-    /// Numbers that nobody sent to this partition.
+    /// The number of records that were never sent to the partition that holds them.
     pub strangers: u64,
-    /// Acknowledged at another offset than where they are.
+    /// The number of records that are not at their acknowledged offset.
     pub elsewhere: u64,
-    /// Refused, although the producer may retry for ever.
+    /// The number of records that failed, although the producer retries indefinitely.
     pub refused: u64,
 }
 
 impl Tally {
-    /// Compares one partition's `(offset, number)` with `sent`, which rises; `acknowledged` gives offsets by number.
+    /// Compares the `(offset, number)` pairs read from one partition with `sent`, which is in ascending
+    /// order. `acknowledged` maps each number to its acknowledged offset.
     fn add(&mut self, sent: &[u64], read: &[(i64, u64)], acknowledged: &BTreeMap<u64, i64>) {
         let mut first_at = BTreeMap::new();
         let mut highest = None;
@@ -62,16 +65,17 @@ impl Tally {
         }
     }
 
-    /// Whether all of `count` records are there, as they should be.
+    /// Returns whether exactly `count` records were read, with no anomalies.
     pub fn is_exactly(&self, count: u64) -> bool {
         *self == Self { read: count, ..Self::default() }
     }
 }
 
-/// Sends `count` records through a proxy that cuts as `seed` says, with five requests in flight, and reads them back.
+/// Sends `count` records with five requests in flight, and reads them back. The requests pass through a proxy
+/// that drops connections at points determined by `seed`.
 ///
 /// # Panics
-/// When the broker does not start, or nothing is acknowledged for a minute.
+/// Panics if the broker does not start, or if nothing is acknowledged for a minute.
 pub fn run(
     product: Product<'_>,
     folder: &Path,
@@ -84,19 +88,24 @@ pub fn run(
     server.start();
     let proxy = CuttingProxy::start(proxy_port, server.address(), Plan::new(seed, PRODUCE, 1..=8));
     let topic = clients::unique_topic("cut");
-    clients::create_topic(&server.bootstrap(), &topic, i32::try_from(PARTITIONS).expect("few"), &[]);
+    clients::create_topic(
+        &server.bootstrap(),
+        &topic,
+        i32::try_from(PARTITIONS).expect("fits in an i32"),
+        &[],
+    );
 
     let acknowledgements = produce(&server.bootstrap(), &topic, count);
     let mut tally = Tally { refused: count - acknowledgements.len() as u64, ..Tally::default() };
     for partition in 0..PARTITIONS {
         let sent: Vec<u64> = (0..count).filter(|number| number % PARTITIONS == partition).collect();
-        let partition = i32::try_from(partition).expect("few");
+        let partition = i32::try_from(partition).expect("fits in an i32");
         tally.add(&sent, &read(&server.bootstrap(), &topic, partition), &acknowledgements);
     }
     (tally, proxy.cuts())
 }
 
-/// The offsets of what was acknowledged, by number.
+/// Produces the records and returns a map from each acknowledged number to its offset.
 fn produce(bootstrap: &str, topic: &str, count: u64) -> BTreeMap<u64, i64> {
     let settings = [
         ("max.in.flight.requests.per.connection", "5"),
@@ -110,20 +119,25 @@ fn produce(bootstrap: &str, topic: &str, count: u64) -> BTreeMap<u64, i64> {
     let producer = clients::producer(bootstrap, &settings);
     let deliveries: Deliveries = Deliveries::clone(producer.context());
     for number in 0..count {
-        let partition = i32::try_from(number % PARTITIONS).expect("few");
+        let partition = i32::try_from(number % PARTITIONS).expect("fits in an i32");
         let payload = number.to_string();
-        let opaque = Box::new(usize::try_from(number).expect("64 bits"));
+        let opaque = Box::new(usize::try_from(number).expect("usize has 64 bits"));
         let record =
             BaseRecord::with_opaque_to(topic, opaque).partition(partition).payload(payload.as_bytes());
         clients::send(&producer, record);
     }
-    let (mut seen, mut deadline) = (0, Instant::now() + STALL);
+    let mut seen = 0;
+    let mut deadline = Instant::now() + STALL;
     while deliveries.count() as u64 != count {
         producer.poll(Duration::from_millis(20));
         if deliveries.count() > seen {
-            (seen, deadline) = (deliveries.count(), Instant::now() + STALL);
+            seen = deliveries.count();
+            deadline = Instant::now() + STALL;
         }
-        assert!(Instant::now() < deadline, "{seen} of {count} answered, and no more for {STALL:?}");
+        assert!(
+            Instant::now() < deadline,
+            "received {seen} of {count} delivery results, then none for {STALL:?}"
+        );
     }
     let answered = deliveries.so_far().into_iter().filter_map(|(number, delivery)| match delivery {
         Delivery::Acknowledged(_, offset) => Some((number as u64, offset)),
@@ -154,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_has_its_name() {
+    fn each_kind_of_anomaly_is_counted_separately() {
         assert!(tally(&[(0, 1), (1, 4), (2, 7)]).is_exactly(3));
         let lost = tally(&[(0, 1), (1, 4)]);
         assert_eq!(lost, Tally { read: 2, lost: 1, ..Tally::default() });

@@ -1,11 +1,17 @@
-//! A proxy on loopback that cuts connections at chosen points of a request's life.
+//! A loopback proxy that drops connections at chosen stages of a request.
 //!
-//! Clients reach the broker through it (the broker advertises the proxy's port). Of the requests that the plan looks
-//! at, now and then one loses its connection: with half of it sent, with all of it sent, with its answer made but not
-//! delivered, with the answer's last bytes missing, or with the request still on its way: then it arrives when the
-//! client has long gone on elsewhere. What it deliberately does not do: change bytes, or reorder those of a connection.
+//! The broker advertises the proxy's port, so clients reach the broker through it. The plan occasionally
+//! selects a request and drops its connection at one of these stages:
 //!
-//! Invariant: which of the counted requests are cut, and how, depends on the seed alone.
+//! - after part of the request is forwarded
+//! - after the entire request is forwarded
+//! - after the broker responds, but before the response is delivered
+//! - before the last bytes of the response are delivered
+//! - while the request is in flight, so that it arrives long after the client has reconnected
+//!
+//! The proxy never changes bytes or reorders them within a connection.
+//!
+//! Invariant: the seed alone determines which of the eligible requests are affected, and how.
 
 use crate::random::Random;
 use std::collections::BTreeMap;
@@ -16,55 +22,59 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Where a connection is cut.
+/// The stage at which a connection is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cut {
-    /// The broker gets a part of the request.
+    /// The broker receives part of the request.
     InRequest,
-    /// The broker gets the request, and finds nobody to answer.
+    /// The broker receives the request, but the connection closes before it responds.
     BehindRequest,
-    /// The broker has answered, so what was asked is done; the client gets nothing.
+    /// The broker has executed the request and responded, but the client receives nothing.
     BeforeResponse,
-    /// The client gets the answer without its last bytes.
+    /// The client receives the response without its last bytes.
     InResponse,
-    /// The client finds its connection closed; the broker gets the request after others that the client sends later.
+    /// The client's connection closes, and the broker receives the request after requests that the client
+    /// sent later.
     Late,
 }
 
 impl Cut {
-    /// All of them.
+    /// All drop points.
     pub const ALL: [Self; 5] =
         [Self::InRequest, Self::BehindRequest, Self::BeforeResponse, Self::InResponse, Self::Late];
 }
 
-/// Which requests lose their connection.
+/// Decides which requests lose their connection.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Only these count; a client whose connection dies at every hello gets nowhere.
+    /// Only requests with these API keys are eligible. A client could make no progress if its connection were
+    /// dropped during every handshake.
     api_keys: &'static [i16],
     spared_between: RangeInclusive<u64>,
     random: Random,
     spared: u64,
-    /// Of five cuts in a row each kind is one, so that short runs see all.
+    /// The drop points not yet used in this cycle. Each cycle of five drops uses every kind once, so that
+    /// short runs cover them all.
     kinds: Vec<Cut>,
-    /// Where these run out.
+    /// Refills `remaining_kinds` when it is empty.
     all_kinds: Vec<Cut>,
 }
 
 impl Plan {
-    /// After a number of requests in `spared_between` with one of `api_keys`, the next one is cut.
+    /// Returns a plan that lets a random number of requests with one of `api_keys` pass, drops the connection
+    /// of the next one, and repeats. The number is drawn from `skip_range`.
     pub fn new(seed: u64, api_keys: &'static [i16], spared_between: RangeInclusive<u64>) -> Self {
         let mut random = Random::of(seed);
         let spared = random.between(spared_between.clone());
         Self { api_keys, spared_between, random, spared, kinds: Vec::new(), all_kinds: Cut::ALL.to_vec() }
     }
 
-    /// Every request with one of `api_keys` is cut, each in the same way.
+    /// Returns a plan that drops the connection of every request with one of `api_keys`, always at `point`.
     pub fn only(cut: Cut, api_keys: &'static [i16]) -> Self {
         Self { all_kinds: vec![cut], ..Self::new(0, api_keys, 0..=0) }
     }
 
-    /// What happens to the next request.
+    /// Decides whether and where to drop the connection of the next request.
     fn next(&mut self, api_key: i16, api_version: i16) -> Option<Incision> {
         if !self.api_keys.contains(&api_key) {
             return None;
@@ -78,22 +88,24 @@ impl Plan {
             self.kinds.extend(&self.all_kinds);
         }
         let drawn = self.random.draw() % self.kinds.len() as u64;
-        let cut = self.kinds.swap_remove(usize::try_from(drawn).expect("below five"));
+        let cut = self.kinds.swap_remove(usize::try_from(drawn).expect("the index is below five"));
         let is_too_late = cut == Cut::Late && !may_be_late(api_key, api_version);
         let cut = if is_too_late { Cut::BehindRequest } else { cut };
         Some(Incision { cut, drawn: self.random.draw() })
     }
 }
 
-/// Of EndTxn and TxnOffsetCommit below version 5 a late copy takes effect on the producer's next transaction, which has
-/// the same epoch: a flaw of the protocol before KIP-890, of which brokers cannot know.
+/// Returns whether a request can safely be delivered late.
+///
+/// Below version 5, a late EndTxn or TxnOffsetCommit applies to the producer's next transaction, which has
+/// the same epoch. This is a flaw of the protocol before KIP-890, and brokers cannot detect it.
 fn may_be_late(api_key: i16, api_version: i16) -> bool {
     const END_TXN: i16 = 26;
     const TXN_OFFSET_COMMIT: i16 = 28;
     !matches!(api_key, END_TXN | TXN_OFFSET_COMMIT) || api_version >= 5
 }
 
-/// A cut, and the number that says where in the frame it falls.
+/// A drop point, and a random number that selects the position within the frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Incision {
     cut: Cut,
@@ -101,14 +113,14 @@ struct Incision {
 }
 
 impl Incision {
-    /// How many of `bytes` are let through: at least one, never all.
+    /// Returns how many of `bytes` to forward: at least one, but never all.
     fn part_of(self, bytes: usize) -> usize {
         let choices = u64::try_from(bytes.max(2) - 1).expect("a length");
         1 + usize::try_from(self.drawn % choices).expect("below the length")
     }
 }
 
-/// A running proxy. Dropped, it takes no more connections.
+/// A running proxy. Dropping it stops it from accepting connections.
 pub struct CuttingProxy {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -118,20 +130,20 @@ struct Shared {
     broker: SocketAddr,
     plan: Mutex<Plan>,
     done: Mutex<BTreeMap<Cut, u64>>,
-    /// Requests forwarded, over all connections.
+    /// The number of requests forwarded on all connections.
     forwarded: AtomicU64,
-    /// Late requests stay away as long as this holds.
+    /// While this is set, late requests are withheld from the broker.
     holds_late: AtomicBool,
-    /// Late requests that the broker has answered.
+    /// The number of late requests that the broker has responded to.
     late_answered: AtomicU64,
     stops: AtomicBool,
 }
 
 impl CuttingProxy {
-    /// Listens on `port` and forwards to `broker`.
+    /// Listens on `port` and forwards connections to `broker`.
     ///
     /// # Panics
-    /// When the port is taken.
+    /// Panics if the port is in use.
     pub fn start(port: u16, broker: SocketAddr, plan: Plan) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("bind the proxy's port");
         let address = listener.local_addr().expect("the bound address");
@@ -151,7 +163,7 @@ impl CuttingProxy {
                 if accepting.stops.load(Ordering::Acquire) {
                     return;
                 }
-                // A broker that is down refuses: the client finds its connection closed.
+                // If the broker is down, the connection is refused and the client's connection is closed.
                 if let Ok(broker) = TcpStream::connect_timeout(&accepting.broker, CONNECT_TIMEOUT) {
                     Connection::start(client, broker, accepting.clone());
                 }
@@ -165,20 +177,21 @@ impl CuttingProxy {
         self.address
     }
 
-    /// How often each cut was made so far.
+    /// Returns how many connections have been dropped at each drop point so far.
     ///
     /// # Panics
-    /// When a thread of the proxy panicked.
+    /// Panics if a proxy thread has panicked.
     pub fn cuts(&self) -> BTreeMap<Cut, u64> {
         self.shared.done.lock().expect("cuts").clone()
     }
 
-    /// Keeps late requests away, or lets those that were kept away arrive.
+    /// Withholds late requests from the broker, or releases the withheld ones.
     pub fn hold_late(&self, holds: bool) {
         self.shared.holds_late.store(holds, Ordering::Release);
     }
 
-    /// How many late requests the broker has answered; nobody is there to hear it.
+    /// Returns the number of late requests that the broker has responded to. No client receives these
+    /// responses.
     pub fn late_answered(&self) -> u64 {
         self.shared.late_answered.load(Ordering::Acquire)
     }
@@ -187,28 +200,28 @@ impl CuttingProxy {
 impl Drop for CuttingProxy {
     fn drop(&mut self) {
         self.shared.stops.store(true, Ordering::Release);
-        // Wakes the acceptor.
+        // Wake the accepting thread.
         TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT).ok();
     }
 }
 
-/// Loopback answers at once, or nobody listens.
+/// A loopback connection either succeeds immediately or has no listener.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a late request is held back if nobody sends others.
+/// How long a late request is delayed if no other requests overtake it.
 const LATE_MAX: Duration = Duration::from_millis(300);
-/// How many others go before it, at most.
+/// The maximum number of requests that a late request waits for.
 const LATE_BEHIND_MAX: u64 = 30;
-/// No client or broker in these tests sends larger ones.
+/// No client or broker in these tests sends a larger frame.
 const FRAME_BYTES_MAX: usize = 256 << 20;
 
-/// One client's connection: a thread for each direction, ended by the end of either side.
+/// One client's connection. It has a thread for each direction, and both end when either side closes.
 struct Connection {
     client: TcpStream,
     broker: TcpStream,
     shared: Arc<Shared>,
-    /// By correlation id, what is to happen to responses.
+    /// The planned drops that apply to pending responses, by correlation ID.
     doomed: Mutex<BTreeMap<i32, Incision>>,
-    /// The client is gone, and the broker does not know it.
+    /// Whether the client side is closed while the broker side is still open.
     is_half: AtomicBool,
 }
 
@@ -226,7 +239,7 @@ impl Connection {
         let responding = connection.clone();
         std::thread::spawn(move || {
             connection.forward_requests().ok();
-            // Else the broker's last answer closes it.
+            // A half-closed connection stays open until the broker's last response arrives.
             if !connection.is_half.load(Ordering::Acquire) {
                 connection.close();
             }
@@ -239,7 +252,8 @@ impl Connection {
 
     fn forward_requests(&self) -> std::io::Result<()> {
         while let Some(frame) = read_frame(&self.client)? {
-            let (api_key, api_version) = (i16_at(&frame, 4), i16_at(&frame, 6));
+            let api_key = i16_at(&frame, 4);
+            let api_version = i16_at(&frame, 6);
             let correlation_id = i32_at(&frame, 8);
             let incision = self.shared.plan.lock().expect("plan").next(api_key, api_version);
             let Some(incision) = incision else {
@@ -247,8 +261,9 @@ impl Connection {
                 (&self.broker).write_all(&frame)?;
                 continue;
             };
-            // A quick answer must not slip through while this side closes.
-            self.doomed.lock().expect("doomed").insert(correlation_id, incision);
+            // Register the drop first, so that a fast response cannot reach the client while this side
+            // closes.
+            self.doomed.lock().expect("pending drops").insert(correlation_id, incision);
             if incision.cut == Cut::Late {
                 self.count(Cut::Late);
                 return self.forward_late(&frame, incision);
@@ -264,7 +279,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the connection's last request when others have overtaken it.
+    /// Forwards the connection's last request after other requests have overtaken it.
     fn forward_late(&self, frame: &[u8], incision: Incision) -> std::io::Result<()> {
         self.is_half.store(true, Ordering::Release);
         self.client.shutdown(Shutdown::Both).ok();
@@ -279,7 +294,7 @@ impl Connection {
 
     fn forward_responses(&self) -> std::io::Result<()> {
         while let Some(frame) = read_frame(&self.broker)? {
-            let incision = self.doomed.lock().expect("doomed").remove(&i32_at(&frame, 4));
+            let incision = self.doomed.lock().expect("pending drops").remove(&i32_at(&frame, 4));
             let Some(incision) = incision else {
                 let written = (&self.client).write_all(&frame);
                 if !self.is_half.load(Ordering::Acquire) {
@@ -288,7 +303,7 @@ impl Connection {
                 continue;
             };
             match incision.cut {
-                // Counted where the request was cut.
+                // `forward_requests` has already counted these.
                 Cut::InRequest | Cut::BehindRequest => return Ok(()),
                 Cut::Late => {
                     self.shared.late_answered.fetch_add(1, Ordering::Release);
@@ -315,7 +330,7 @@ impl Connection {
     }
 }
 
-/// The next frame with its length, `None` at the end.
+/// Reads the next frame, including its length prefix. Returns `None` at the end of the stream.
 pub(crate) fn read_frame(mut from: &TcpStream) -> std::io::Result<Option<Vec<u8>>> {
     let mut frame = vec![0; 4];
     match from.read_exact(&mut frame) {
@@ -331,7 +346,7 @@ pub(crate) fn read_frame(mut from: &TcpStream) -> std::io::Result<Option<Vec<u8>
     Ok(Some(frame))
 }
 
-/// 0 where the frame is too short: no such request or response exists.
+/// Returns 0 if the frame is too short, which no valid request or response is.
 fn i32_at(frame: &[u8], at: usize) -> i32 {
     frame.get(at..at + 4).map_or(0, |bytes| i32::from_be_bytes(bytes.try_into().expect("four bytes")))
 }
@@ -349,7 +364,7 @@ mod tests {
     const OTHER_API_KEY: i16 = 3;
 
     #[test]
-    fn a_plan_is_its_seed() {
+    fn the_seed_determines_the_plan() {
         let draw = |seed| {
             let mut plan = Plan::new(seed, &[API_KEY], 2..=4);
             let cuts: Vec<_> = (0..400).map(|_| plan.next(API_KEY, 3)).collect();
@@ -359,26 +374,30 @@ mod tests {
         assert_ne!(draw(1), draw(2));
         let cuts = draw(1);
         assert!(Cut::ALL.iter().all(|kind| cuts.iter().flatten().any(|made| made.cut == *kind)));
-        assert!((80..=134).contains(&cuts.iter().flatten().count()), "one in three to five");
+        assert!(
+            (80..=134).contains(&cuts.iter().flatten().count()),
+            "one in three to five requests should be dropped"
+        );
     }
 
     #[test]
-    fn other_requests_are_not_counted() {
+    fn requests_with_other_api_keys_are_not_eligible() {
         let mut plan = Plan::new(1, &[API_KEY], 0..=0);
         assert_eq!(plan.next(OTHER_API_KEY, 3), None);
         assert!(plan.next(API_KEY, 3).is_some());
     }
 
     #[test]
-    fn what_would_end_another_transaction_is_not_late() {
+    fn end_txn_is_never_delayed_below_version_5() {
         let mut cuts = Plan::new(1, &[26], 0..=0);
         let mut is_ever_late =
-            |version| (0..100).any(|_| cuts.next(26, version).expect("a cut").cut == Cut::Late);
+            |version| (0..100).any(|_| cuts.next(26, version).expect("a planned drop").cut == Cut::Late);
         assert!(!is_ever_late(4));
         assert!(is_ever_late(5));
     }
 
-    /// A broker that answers each frame with its correlation id and a few bytes, and keeps what came.
+    /// Starts a fake broker that responds to each frame with its correlation ID and a few bytes, and records
+    /// the bytes that it receives.
     fn echo() -> (SocketAddr, Arc<Mutex<Vec<Vec<u8>>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let address = listener.local_addr().expect("address");
@@ -399,16 +418,16 @@ mod tests {
     }
 
     #[test]
-    fn each_cut_lets_through_what_it_says() {
+    fn each_drop_point_forwards_the_expected_bytes() {
         let request = raw::request(API_KEY, 3, 77, b"a body");
         for seed in 0..40 {
             let mut plan = Plan::new(seed, &[API_KEY], 0..=0);
-            let expected = plan.clone().next(API_KEY, 3).expect("a cut").cut;
+            let expected = plan.clone().next(API_KEY, 3).expect("a planned drop").cut;
             plan.spared = 1;
             let (broker, received) = echo();
             let proxy = CuttingProxy::start(0, broker, plan);
             let mut stream = raw::connect(proxy.address());
-            // The first one is spared, and so is another API.
+            // The first request passes through, and so does a request with another API key.
             for spared in [raw::request(API_KEY, 3, 76, b"a body"), raw::request(OTHER_API_KEY, 3, 75, b"")] {
                 raw::write(&mut stream, &spared);
                 assert!(matches!(raw::read(&mut stream), Answer::Frame(frame) if frame.ends_with(b"answer")));
@@ -416,8 +435,9 @@ mod tests {
             raw::write(&mut stream, &request);
             let mut rest = Vec::new();
             stream.read_to_end(&mut rest).ok();
-            let made = crate::wait::until("a cut", || proxy.cuts().into_iter().next());
-            let arrived = crate::wait::until("the end", || received.lock().unwrap().first().cloned());
+            let made = crate::wait::until("a dropped connection", || proxy.cuts().into_iter().next());
+            let arrived =
+                crate::wait::until("the connection to close", || received.lock().unwrap().first().cloned());
             let is_whole = arrived.ends_with(&request);
             assert_eq!(made, (expected, 1));
             match expected {

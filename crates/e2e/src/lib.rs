@@ -1,13 +1,14 @@
-//! End-to-end tests: the `klamm` binary as a process, driven by clients that nobody here wrote.
+//! End-to-end tests that run the `klamm` binary as a process and drive it with third-party clients.
 //!
-//! This library starts brokers, kills them, and finds outside programs; the tests are in `tests/`, one file for one
-//! promise. It never links the broker: what it knows of Klamm is its command line, its ports and its files.
+//! This library starts and kills brokers and locates external programs. The tests are in `tests/`, one file
+//! for each guarantee. The library never links the broker: it knows Klamm only through its command line, its
+//! ports and its files.
 //!
-//! Invariants: every broker listens on port 0 or a port it reserved, and keeps its data in a temporary directory, so
-//! that all tests run in parallel; waiting is polling a condition with a deadline.
+//! Invariants: every broker listens on port 0 or on a reserved port and keeps its data in a temporary
+//! directory, so all tests can run in parallel. Every wait polls a condition until a deadline.
 //!
-//! With `KLAMM_E2E_BOOTSTRAP=host:port` the client tests run against that broker instead, to show that they hold for
-//! Kafka itself; tests that must own the process are then skipped.
+//! With `KLAMM_E2E_BOOTSTRAP=host:port`, the client tests run against that broker instead, which shows that
+//! they also pass against Kafka. Tests that need to control the broker process are then skipped.
 
 pub mod binary;
 pub mod broker;

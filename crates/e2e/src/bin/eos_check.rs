@@ -1,8 +1,9 @@
-//! Checks exactly-once over real processes: transactions under kills and suspensions, idempotent produce under cut
-//! connections; of Klamm, or of Kafka itself to see that what is asked holds there.
+//! Checks exactly-once semantics with real processes: transactions while brokers are killed and suspended,
+//! and idempotent produce while connections are dropped. It can also run against Kafka, to confirm that Kafka
+//! passes the same checks.
 //!
-//! What is done and judged is in the library (`exactly_once`, `cut_produce`). A round with anomalies ends the run, and
-//! leaves its history in a file.
+//! The workloads and the checks are in the library (`exactly_once`, `idempotent_produce`). The first round
+//! with anomalies ends the run and writes its history to a file.
 
 use anyhow::{Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -14,23 +15,24 @@ use klamm_e2e::java::{KAFKA_VERSION, Tools};
 use klamm_e2e::server::Product;
 use std::path::PathBuf;
 
-/// Checks exactly-once over real processes.
+/// Check exactly-once semantics with real processes.
 #[derive(Parser)]
 #[command(name = "eos_check")]
 struct Arguments {
-    /// Whose broker; Kafka wants Java.
+    /// The broker implementation to test. Kafka requires Java.
     #[arg(long, value_enum, default_value_t = Name::Klamm)]
     broker: Name,
-    /// Transactions on three nodes of that make, and on these brokers beside them: `--cluster`, `--cluster=kafka,klamm`.
+    /// Run transactions on three nodes of the `--broker` implementation, plus any brokers listed here:
+    /// `--cluster`, `--cluster=kafka,klamm`.
     #[arg(long, value_enum, num_args = 0.., require_equals = true, value_delimiter = ',')]
     cluster: Option<Vec<Name>>,
-    /// Which release of Kafka.
+    /// The Kafka release to use.
     #[arg(long, default_value = KAFKA_VERSION)]
     kafka_version: String,
-    /// What is drawn depends on it.
+    /// The seed for all random choices.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Keeps the broker's directory here; else it is temporary.
+    /// Keep the broker's files in this directory instead of a temporary one.
     #[arg(long)]
     folder: Option<PathBuf>,
     #[command(subcommand)]
@@ -45,46 +47,46 @@ enum Name {
 
 #[derive(Subcommand)]
 enum Check {
-    /// Transactions that read, process and write, while the broker is killed and suspended.
+    /// Run read-process-write transactions while the broker is killed and suspended.
     Transactions(Transactions),
-    /// An idempotent producer whose connections are cut.
+    /// Run an idempotent producer while its connections are dropped.
     Produce(Produce),
 }
 
 #[derive(Args)]
 struct Transactions {
-    /// How many.
+    /// The number of rounds to run.
     #[arg(long, default_value_t = 10)]
     rounds: u64,
-    /// The number of the first, to run one again.
+    /// The number of the first round. Use it to repeat a round.
     #[arg(long, default_value_t = 0)]
     first_round: u64,
-    /// Kills and suspensions in each.
+    /// The number of kills and suspensions in each round.
     #[arg(long, default_value_t = 6)]
     faults: usize,
-    /// No kills: Kafka has a fault of its own there (see `faults`).
+    /// Never kill the broker. Kafka has a bug that kills trigger (see the `faults` module).
     #[arg(long)]
     no_kills: bool,
-    /// Cuts clients' connections, too; of a cluster, all links to a node.
+    /// Also drop client connections. In a cluster, block all links to a node.
     #[arg(long)]
     cuts: bool,
-    /// Lets Kafka's own copier take part.
+    /// Also run Kafka's own transactional copier.
     #[arg(long)]
     java: bool,
-    /// klamm-client writes and copies in librdkafka's place.
+    /// Produce and copy with klamm-client instead of librdkafka.
     #[arg(long)]
     own_client: bool,
-    /// Where the history of a round with anomalies goes.
+    /// The file that receives the history of a round with anomalies.
     #[arg(long, default_value = "eos-history.txt")]
     history: PathBuf,
 }
 
 #[derive(Args)]
 struct Produce {
-    /// How many.
+    /// The number of records to produce.
     #[arg(long, default_value_t = 1_000_000)]
     records: u64,
-    /// `klamm.durability`.
+    /// The value of `klamm.durability`.
     #[arg(long, default_value = "flushed")]
     durability: String,
 }
@@ -98,7 +100,7 @@ fn main() -> Result<()> {
     let product_of = |name| match (name, &tools) {
         (Name::Klamm, _) => Ok(Product::Klamm),
         (Name::Kafka, Some(tools)) => Ok(Product::Kafka(tools)),
-        (Name::Kafka, None) => bail!("Kafka needs Java and Maven"),
+        (Name::Kafka, None) => bail!("running Kafka requires Java and Maven"),
     };
     let product = product_of(arguments.broker)?;
     let temporary = broker::folder();
@@ -139,7 +141,7 @@ fn main() -> Result<()> {
                     println!("{anomaly:?}");
                 }
                 bail!(
-                    "round {}: {} anomalies, its history is in {}",
+                    "round {} has {} anomalies; its history is in {}",
                     failure.round,
                     failure.anomalies.len(),
                     history.display()
@@ -154,7 +156,10 @@ fn main() -> Result<()> {
             let (tally, cuts) = cut_produce::run(product, folder, settings, records, arguments.seed);
             println!("{tally:?} {cuts:?}");
             if !tally.is_exactly(records) {
-                bail!("{records} records were sent");
+                bail!(
+                    "expected each of the {records} records exactly once, in order, at its acknowledged \
+                     offset"
+                );
             }
         }
     }

@@ -1,7 +1,8 @@
-//! How long nothing is acknowledged while nodes of a cluster go: sends a record every few milliseconds to one partition, and
-//! prints each pause that is longer than a tenth of a second.
+//! Measures how long produce requests stall while nodes of a cluster fail. It sends a record to one partition
+//! every few milliseconds and prints each gap of 100 ms or more between acknowledgements.
 //!
-//! `failover BOOTSTRAP TOPIC PARTITION SECONDS`; who kills nodes meanwhile is whoever calls it.
+//! Usage: `failover BOOTSTRAP TOPIC PARTITION SECONDS`. The caller is responsible for killing nodes during
+//! the run.
 
 use klamm_e2e::clients;
 use rdkafka::producer::{BaseRecord, Producer};
@@ -13,14 +14,15 @@ const PAUSE_MS_MIN: u128 = 100;
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [bootstrap, topic, partition, seconds] = &arguments[..] else {
-        eprintln!("failover BOOTSTRAP TOPIC PARTITION SECONDS");
+        eprintln!("usage: failover BOOTSTRAP TOPIC PARTITION SECONDS");
         std::process::exit(2);
     };
-    let partition: i32 = partition.parse().expect("a partition's number");
-    let limit = Duration::from_secs(seconds.parse().expect("a number of seconds"));
+    let partition: i32 = partition.parse().expect("PARTITION must be a number");
+    let limit = Duration::from_secs(seconds.parse().expect("SECONDS must be a number"));
     let producer = clients::producer(bootstrap, &[("linger.ms", "0"), ("message.timeout.ms", "60000")]);
     let begun = Instant::now();
-    let (mut acked, mut last) = (0, begun);
+    let mut acked = 0;
+    let mut last = begun;
     let mut number = 0;
     while begun.elapsed() < limit {
         let record: BaseRecord<'_, [u8], [u8], Box<usize>> =
@@ -30,11 +32,13 @@ fn main() {
         producer.poll(INTERVAL);
         let count = producer.context().count();
         if count > acked {
-            let (now, pause_ms) = (Instant::now(), last.elapsed().as_millis());
+            let now = Instant::now();
+            let pause_ms = last.elapsed().as_millis();
             if pause_ms >= PAUSE_MS_MIN && acked > 0 {
-                println!("{:6.2} s: nothing for {pause_ms} ms", begun.elapsed().as_secs_f64());
+                println!("{:6.2} s: no acknowledgement for {pause_ms} ms", begun.elapsed().as_secs_f64());
             }
-            (acked, last) = (count, now);
+            acked = count;
+            last = now;
         }
     }
     clients::flush(&producer);

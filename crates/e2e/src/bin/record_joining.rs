@@ -1,7 +1,8 @@
-//! Records what a Klamm broker and the nodes of a Kafka cluster say to one another while it joins, leads, follows and
-//! leaves, for tests that need no Java: writes `crates/protocol-tests/src/joining.txt`.
+//! Records the traffic between a Klamm broker and the nodes of a Kafka cluster while the broker joins, leads,
+//! follows and leaves. It writes `crates/protocol-tests/src/joining.txt`, which tests replay without needing
+//! Java.
 //!
-//! Small on purpose: a few records, an ISR that shrinks and grows once.
+//! The scenario is deliberately small: a few records, and an ISR that shrinks and expands once.
 
 use anyhow::{Context, Result};
 use klamm_e2e::broker::{self, Options, reserve_port};
@@ -18,17 +19,18 @@ const ABOUT: &str = "A Klamm broker joins a cluster of three nodes of Kafka 4.4.
 this. Made by `cargo run -p klamm-e2e --bin record_joining`, which wants Java and Maven.";
 const FILE: &str = "crates/protocol-tests/src/joining.txt";
 const TOPIC: &str = "recorded";
-/// Snapshots at once, and no records that say nothing.
+/// Makes Kafka take snapshots early and write no no-op records.
 const KAFKA: &str = "metadata.log.max.record.bytes.between.snapshots=1000\nmetadata.max.idle.interval.ms=0\n";
-/// Snapshots in parts, and a follower that is soon missed.
+/// Makes Klamm fetch snapshots in several chunks and remove a lagging follower from the ISR quickly.
 const OURS: &str = "controller.quorum.fetch.snapshot.max.bytes=1000\nreplica.lag.time.max.ms=1500\n";
 
 fn main() -> Result<()> {
     let tools = Tools::need("record_joining").context("Java or Maven is missing")?;
-    let (folder, recorder) = (broker::folder(), Recorder::default());
+    let folder = broker::folder();
+    let recorder = Recorder::default();
     let told = |node: usize, port| recorder.stand_before(i32::try_from(node).expect("an id"), port);
     let cluster = KafkaCluster::start_behind(&tools, folder.path(), KAFKA, told);
-    wait::until("a snapshot of every controller", || {
+    wait::until("every controller to write a snapshot", || {
         let has_snapshot = |index| has_snapshot(&cluster.data(index).join("__cluster_metadata-0"));
         (0..3).all(has_snapshot).then_some(())
     });
@@ -43,8 +45,9 @@ fn main() -> Result<()> {
     let exchanges = recorder.exchanges();
     let mut own = exchanges.iter().filter(|exchange| exchange.is_by_klamm());
     let registered = own.rfind(|exchange| exchange.api() == ApiKey::BrokerRegistration);
-    let controller = registered.context("it has not registered")?.node;
-    let [stopped, other] = [controller % 3 + 1, (controller + 1) % 3 + 1];
+    let controller = registered.context("the Klamm broker did not register")?.node;
+    let stopped = controller % 3 + 1;
+    let other = (controller + 1) % 3 + 1;
     let bootstrap = cluster.bootstrap();
     clients::create_topic_on(
         &bootstrap,
@@ -55,10 +58,12 @@ fn main() -> Result<()> {
     produce(&bootstrap);
     let suspended = usize::try_from(stopped)?;
     cluster.signal(suspended, Signal::STOP);
-    // Acknowledged once that one counts no more.
+    // These records are acknowledged once the suspended node has left the ISR.
     produce(&bootstrap);
     cluster.signal(suspended, Signal::CONT);
-    wait::until("the whole ISR", || (clients::in_sync(&ours.bootstrap(), TOPIC) == [3, 3]).then_some(()));
+    wait::until("all replicas to be in the ISR", || {
+        (clients::in_sync(&ours.bootstrap(), TOPIC) == [3, 3]).then_some(())
+    });
     assert!(ours.stop_gracefully().success());
     let text = transcript::write(ABOUT, &recorder.exchanges());
     std::fs::write(binary::workspace_root().join(FILE), text)?;
@@ -68,11 +73,11 @@ fn main() -> Result<()> {
 fn has_snapshot(folder: &std::path::Path) -> bool {
     let names = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
     let mut names = names.map(|name| name.to_string_lossy().into_owned());
-    // The one at offset 0 is from formatting.
+    // The snapshot at offset 0 comes from formatting the directory.
     names.any(|name| name.ends_with(".checkpoint") && !name.starts_with("00000000000000000000-"))
 }
 
-/// A few records to each partition, one batch each.
+/// Sends a few records to each partition, each in a separate batch.
 fn produce(bootstrap: &str) {
     let producer = clients::producer(bootstrap, &[]);
     for number in 0..6 {

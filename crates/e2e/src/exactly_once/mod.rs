@@ -1,11 +1,15 @@
-//! A check of exactly-once in the manner of Jepsen's Kafka workload, over real processes.
+//! An exactly-once check with real processes, modelled on Jepsen's Kafka workload.
 //!
-//! Generators write numbered records to input partitions, copiers move them to output partitions with their offsets in
-//! the same transaction, some transactions abort on purpose, some clients vanish or are replaced behind their backs,
-//! and the broker is killed and suspended meanwhile. At the end everything is read, and what was seen is judged.
+//! Generators write numbered records to input partitions. Copiers copy them to output partitions and commit
+//! their offsets in the same transaction. Some transactions abort on purpose, some clients disappear or are
+//! replaced without being notified, and the broker is killed and suspended throughout. At the end, all
+//! partitions are read and the observations are checked.
 //!
-//! `history` is what was done and seen, `check` judges it (pure, with `order` for cycles); `round` makes one, with
-//! `generator`, `copier` and `java_copier` over `client`, `faults` and `reader`; `series` runs many.
+//! - `history` holds the operations and observations of a round.
+//! - `check` finds anomalies in a history. It is pure, and uses `order` to detect cycles.
+//! - `round` produces a history, using `generator`, `copier` and `java_copier` on top of `client`, `faults`
+//!   and `reader`.
+//! - `series` runs many rounds.
 
 pub mod check;
 mod client;
