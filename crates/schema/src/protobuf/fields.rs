@@ -1,4 +1,4 @@
-//! Protobuf's wire format without a schema: one level of a message, read into slices or written.
+//! Protobuf's wire format without a schema. Reads one level of a message into slices, or writes one.
 
 use crate::error::{Fault, fail};
 use crate::wire::{Reader, put_varint};
@@ -15,17 +15,17 @@ pub(super) const FIXED_32: u8 = 5;
 pub(super) struct Raw<'a> {
     pub(super) number: i32,
     pub(super) wire_type: u8,
-    /// Among all of the message: of a `oneof` the last counts.
+    /// The position among all fields of the message. Within a `oneof`, the last field wins.
     pub(super) position: usize,
-    /// Without tags and length.
+    /// The value, without tags or length prefix.
     pub(super) bytes: &'a [u8],
 }
 
-/// By number, and then by position.
+/// The fields of one message, sorted by number and then by position.
 pub(super) struct Fields<'a>(Vec<Raw<'a>>);
 
 impl<'a> Fields<'a> {
-    /// A message that occurs several times is the sum of its `parts`.
+    /// Reads a message. If it occurs several times, its `parts` are merged.
     pub(super) fn read(parts: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, Fault> {
         let mut fields = Vec::new();
         for mut input in parts.into_iter().map(Reader) {
@@ -43,7 +43,7 @@ impl<'a> Fields<'a> {
         Ok(Self(fields))
     }
 
-    /// The message in the occurrences of a field.
+    /// Reads the nested message from the occurrences of a field.
     pub(super) fn inside(occurrences: &[Raw<'a>]) -> Result<Self, Fault> {
         if occurrences.iter().any(|raw| !matches!(raw.wire_type, WITH_LENGTH | GROUP_START)) {
             return fail!("expected a message, found a number");
@@ -51,7 +51,7 @@ impl<'a> Fields<'a> {
         Self::read(occurrences.iter().map(|raw| raw.bytes))
     }
 
-    /// The occurrences of each number; never none.
+    /// Returns the occurrences of each field number. No slice is empty.
     pub(super) fn by_number(&self) -> impl Iterator<Item = &[Raw<'a>]> {
         self.0.chunk_by(|left, right| left.number == right.number)
     }
@@ -70,12 +70,12 @@ impl<'a> Fields<'a> {
         self.get(number).iter().rfind(|raw| raw.wire_type == WITH_LENGTH).map(|raw| raw.bytes)
     }
 
-    /// Empty if it is absent.
+    /// Returns a string field, or an empty string if it is absent.
     pub(super) fn text(&self, number: i32) -> String {
         String::from_utf8_lossy(self.bytes(number).unwrap_or_default()).into_owned()
     }
 
-    /// What `read` makes of each message of a repeated field.
+    /// Applies `read` to each message of a repeated field, and collects the results.
     pub(super) fn each<T>(
         &self,
         number: i32,
@@ -85,7 +85,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The bytes of anything but a group.
+/// Reads the bytes of a value of any wire type except a group.
 pub(super) fn value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'a [u8], Fault> {
     let start = input.0;
     match wire_type {
@@ -93,7 +93,7 @@ pub(super) fn value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'a [u8
         FIXED_64 => input.take(8),
         FIXED_32 => input.take(4),
         WITH_LENGTH => input.varint().and_then(|length| input.take(length)),
-        other => fail!("no value has wire type {other}"),
+        other => fail!("wire type {other} is not valid for a value"),
     }
 }
 
@@ -118,7 +118,7 @@ fn group<'a>(input: &mut Reader<'a>, number: i32) -> Result<&'a [u8], Fault> {
     }
 }
 
-/// A message being written.
+/// A buffer for encoding one message.
 #[derive(Default)]
 pub(super) struct Writer(pub(super) Vec<u8>);
 

@@ -1,7 +1,8 @@
-//! A `FileDescriptorProto` as a file. The field numbers are those of `builtin/descriptor.txt`.
+//! Converts a `FileDescriptorProto` into a syntax tree. The field numbers are those in
+//! `builtin/descriptor.txt`.
 //!
-//! What is read is printed and parsed again: so a descriptor meets every check that a text meets, and the stored text
-//! means what the descriptor was taken to mean.
+//! The result is printed and parsed again. A descriptor therefore passes the same checks as a text, and the
+//! stored text has the same meaning that was given to the descriptor.
 
 use super::fields::Fields;
 use super::lexer::{float, unescape};
@@ -18,7 +19,7 @@ use crate::error::{Below, Fault, fail};
 use crate::limits::{TEXT_BYTES_MAX, check_name_size, deeper};
 use std::collections::BTreeSet;
 
-/// `pool` gives options their names.
+/// Converts a descriptor. `pool` provides the names of options.
 pub(super) fn from_descriptor(bytes: &[u8], pool: &Pool) -> Result<File, Fault> {
     let fields = Fields::read([bytes])?;
     let edition = EDITIONS.iter().find(|edition| Some(edition.1.into()) == fields.integer(14));
@@ -97,7 +98,7 @@ impl Converter<'_> {
                 Some(index) => {
                     match usize::try_from(index).ok().and_then(|index| message.oneofs.get_mut(index)) {
                         Some(oneof) => oneof.fields.push(Field { label: None, ..field }),
-                        None => return fail!("there is no oneof {index}").below(field.name),
+                        None => return fail!("the oneof index {index} is out of range").below(field.name),
                     }
                 }
             }
@@ -129,7 +130,7 @@ impl Converter<'_> {
                 (Some(Scalar::String), _) => Constant::Text(bytes.to_vec()),
                 (Some(Scalar::Bytes), text) => Constant::Text(unescape(&text)?),
                 (_, word) if is_identifier(&word) || float(&word).is_some() => Constant::Word(word),
-                (_, word) => return fail!("the default `{word}` is no value"),
+                (_, word) => return fail!("the default `{word}` is not a valid value"),
             };
             options.push(("default".to_owned(), default));
         }
@@ -188,7 +189,7 @@ fn imports(fields: &Fields<'_>) -> Result<Vec<(Import, String)>, Fault> {
                 imports[index as usize].0 = kind;
                 Ok(())
             }
-            _ => fail!("a public or weak import is none of the imports"),
+            _ => fail!("the index of a public or weak import is out of range"),
         })?;
     }
     imports.extend(texts(fields, 15).map(|path| (Import::ForOptions, path)));
@@ -224,12 +225,12 @@ fn texts(fields: &Fields<'_>, number: i32) -> impl Iterator<Item = String> {
 
 fn name(fields: &Fields<'_>) -> Result<String, Fault> {
     let name = dotted_name(fields, 1)?;
-    if name.contains('.') { fail!("`{name}` is no name") } else { Ok(name) }
+    if name.contains('.') { fail!("`{name}` is not a valid name") } else { Ok(name) }
 }
 
 fn dotted_name(fields: &Fields<'_>, number: i32) -> Result<String, Fault> {
     let name = fields.text(number);
     let parts = name.strip_prefix('.').unwrap_or(&name);
     check_name_size(parts)?;
-    if parts.split('.').all(is_identifier) { Ok(name) } else { fail!("`{name}` is no name") }
+    if parts.split('.').all(is_identifier) { Ok(name) } else { fail!("`{name}` is not a valid name") }
 }

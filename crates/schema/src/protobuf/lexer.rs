@@ -1,14 +1,14 @@
-//! The tokens of a `.proto` file, cut off as the parser asks for them, and the spelling of its numbers and strings.
+//! Splits a `.proto` file into tokens on demand, and parses and formats its number and string literals.
 
 use crate::error::{Fault, fail};
 use crate::json::push;
 use crate::limits::check_name_size;
 
-/// Always stands at the start of a token. A copy looks ahead.
+/// A lexer that is always positioned at the start of a token. Copy it to look ahead.
 #[derive(Clone, Copy)]
 pub(super) struct Lexer<'a> {
     pub(super) rest: &'a str,
-    /// A name, a number or a single character; empty at the end.
+    /// The current token: a name, a number or a single character. Empty at the end of the input.
     pub(super) token: &'a str,
 }
 
@@ -51,7 +51,7 @@ impl<'a> Lexer<'a> {
 
     pub(super) fn expected<T>(&self, what: &str) -> Result<T, Fault> {
         match self.token {
-            "" => fail!("expected {what}, found the end"),
+            "" => fail!("expected {what}, found the end of the input"),
             found => fail!("expected {what}, found `{found:.60}`"),
         }
     }
@@ -69,7 +69,7 @@ impl<'a> Lexer<'a> {
         if self.is_at_name() { Ok(self.advance().to_owned()) } else { self.expected("a name") }
     }
 
-    /// Strings that follow each other are one.
+    /// Reads a string literal. Adjacent literals are concatenated.
     pub(super) fn string(&mut self) -> Result<Vec<u8>, Fault> {
         if !self.is_at_string() {
             return self.expected("a string");
@@ -79,7 +79,7 @@ impl<'a> Lexer<'a> {
             let mut end = 1;
             loop {
                 end += match self.rest.as_bytes().get(end) {
-                    None => return fail!("the string does not end"),
+                    None => return fail!("unterminated string"),
                     Some(byte) if self.token.as_bytes() == [*byte] => break,
                     Some(b'\\') => 2,
                     Some(_) => 1,
@@ -103,7 +103,7 @@ fn token_length(text: &str) -> usize {
     text.ceil_char_boundary((0..bytes.len()).take_while(belongs).count().max(1))
 }
 
-/// Decimal, octal or hexadecimal.
+/// Parses a decimal, octal or hexadecimal integer.
 pub(super) fn integer(word: &str) -> Option<i128> {
     let (sign, digits) = word.strip_prefix('-').map_or((1, word), |digits| (-1, digits));
     let magnitude = match digits.as_bytes() {
@@ -114,34 +114,35 @@ pub(super) fn integer(word: &str) -> Option<i128> {
     Some(sign * i128::from(magnitude.ok()?))
 }
 
-/// Also `inf`, `nan` and `1.5f`.
+/// Parses a floating-point literal, including `inf`, `nan` and `1.5f`.
 pub(super) fn float(word: &str) -> Option<f64> {
     let whole = integer(word).filter(|whole| *whole != 0).map(|whole| whole as f64);
     whole.or_else(|| word.parse().ok()).or_else(|| word.strip_suffix(['f', 'F'])?.parse().ok())
 }
 
-/// An unknown escape stands for its character, as it does in other registries.
+/// Decodes the escapes in a string literal. An unknown escape stands for its own character, as it does in
+/// other registries.
 pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, Fault> {
     let mut bytes = Vec::new();
     while let Some((plain, rest)) = text.split_once('\\') {
         bytes.extend(plain.bytes());
-        let Some(letter) = rest.chars().next() else { return fail!("a string ends in a backslash") };
+        let Some(letter) = rest.chars().next() else { return fail!("the string ends with a backslash") };
         text = if letter.is_digit(8) { rest } else { &rest[letter.len_utf8()..] };
         let mut digits = |radix, count_max| {
             let digits;
             (digits, text) =
                 text.split_at(text.chars().take(count_max).take_while(|digit| digit.is_digit(radix)).count());
             u32::from_str_radix(digits, radix)
-                .map_err(|_| Fault::new(format_args!("`\\{letter}` without digits")))
+                .map_err(|_| Fault::new(format_args!("`\\{letter}` must be followed by digits")))
         };
         match letter {
             '0'..='7' => bytes.push(digits(8, 3)? as u8),
             'x' | 'X' => bytes.push(digits(16, 2)? as u8),
             'u' | 'U' => match char::from_u32(digits(16, if letter == 'u' { 4 } else { 8 })?) {
                 Some(character) => bytes.extend(character.to_string().bytes()),
-                None => return fail!("`\\{letter}` with no character of Unicode"),
+                None => return fail!("the `\\{letter}` escape is not a valid Unicode character"),
             },
-            // These letters stand for the control characters from 7 on.
+            // These letters stand for consecutive control characters, starting at 7.
             _ => match "abtnvfr".find(letter) {
                 Some(index) => bytes.push(7 + index as u8),
                 None => bytes.extend(letter.to_string().bytes()),
@@ -152,7 +153,8 @@ pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, Fault> {
     Ok(bytes)
 }
 
-/// What goes between the quotes. `is_plain` says which characters beyond ASCII stay as they are.
+/// Escapes the content of a string literal. `is_plain` selects the non-ASCII characters that are left
+/// unescaped.
 pub(super) fn escape(bytes: &[u8], is_plain: fn(char) -> bool) -> String {
     let mut out = String::new();
     let octal = |out: &mut String, bytes: &[u8]| {

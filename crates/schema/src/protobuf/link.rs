@@ -1,6 +1,6 @@
-//! Adds a file to a pool: first all its names, then the fields that use them.
+//! Adds a file to a pool. All its names are declared first, and then the fields that use them are resolved.
 //!
-//! A file sees every type that is in the pool, also those that only its imports import.
+//! A file can use every type in the pool, including types that it imports only transitively.
 
 use super::check::check;
 use super::maps;
@@ -18,7 +18,8 @@ impl Pool {
         Self { scopes: vec![Scope::default()], ..Self::default() }
     }
 
-    /// The file that was added last is the one that `package` and `outermost` tell of. `missing_import` is for error messages.
+    /// Adds a file. The pool's `package` and `top_level_messages` describe the file that was added last.
+    /// `missing_import` is used only in error messages.
     pub(super) fn add(
         &mut self,
         file: &File,
@@ -49,7 +50,8 @@ impl Pool {
                 }
             }
         }
-        (self.package, self.outermost) = (package, outermost);
+        self.package = package;
+        self.outermost = outermost;
         Ok(())
     }
 }
@@ -62,7 +64,7 @@ struct Linker<'a> {
     missing_import: Option<&'a str>,
 }
 
-/// Those features of editions that show in records.
+/// The features of editions that affect records.
 #[derive(Clone, Copy)]
 struct Features<'a> {
     field_presence: &'a str,
@@ -183,7 +185,7 @@ impl Linker<'_> {
             && option(&field.options, "default")
                 .is_some_and(|default| self.pool.respelled(kind, default).is_none())
         {
-            return fail!("the default is no value of `{}`", field.type_name);
+            return fail!("the default is not a valid value of type `{}`", field.type_name);
         }
         let features = self.features.with(&field.options);
         let is_required = features.field_presence == "LEGACY_REQUIRED";
@@ -213,7 +215,8 @@ impl Linker<'_> {
         if message.fields.contains_key(&field.number) {
             return if self.is_strict { fail!("the number {} is used twice", field.number) } else { Ok(()) };
         }
-        // proto2 lets `a_b` stand beside `aB`; a JSON object cannot have one name twice.
+        // proto2 allows both `a_b` and `aB` in one message, but a JSON object cannot have the same name
+        // twice.
         if message.field(&field.json_name).is_some_and(|other| other.json_name == field.json_name) {
             field.json_name = format!("{}#{}", field.name, field.number);
         }
@@ -226,7 +229,8 @@ impl Linker<'_> {
         Ok(())
     }
 
-    /// In a stored schema an unknown type is a message of which no field is known.
+    /// Resolves a type name. In a stored schema, an unknown type is treated as a message without known
+    /// fields.
     fn kind(&mut self, scope: ScopeIndex, type_name: &str) -> Result<Kind, Fault> {
         match self.pool.kind(scope, type_name) {
             Some(kind) => Ok(kind),
@@ -234,7 +238,7 @@ impl Linker<'_> {
                 Some(path) => fail!(
                     "the type `{type_name}` is not defined, and the import `{path}` is neither a reference nor built in"
                 ),
-                None => fail!("the type `{type_name}` is defined neither here nor in an import"),
+                None => fail!("the type `{type_name}` is not defined in this file or its imports"),
             },
             None => {
                 let full_name = type_name.trim_start_matches('.').to_owned();
@@ -247,7 +251,7 @@ impl Linker<'_> {
     fn message(&mut self, scope: ScopeIndex, type_name: &str) -> Result<MessageIndex, Fault> {
         match self.kind(scope, type_name)? {
             Kind::Message(index) => Ok(index),
-            _ => fail!("`{type_name}` is no message"),
+            _ => fail!("`{type_name}` is not a message type"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The built-in messages for decimals, dates and times of day, as text.
+//! Converts the built-in messages for decimals, dates and times of day to and from text.
 
 use super::fields::{Fields, Writer};
 use super::pool::MessageType;
@@ -26,7 +26,7 @@ impl Logical {
         }
     }
 
-    /// `None` for a value that has no text, such as a date without a year.
+    /// Formats the message. Returns `None` for a value that has no text form, such as a date without a year.
     pub(super) fn print(self, fields: &Fields<'_>) -> Option<String> {
         let number = |field: i32| fields.integer(field).unwrap_or(0);
         let small = |field: i32| i8::try_from(number(field)).ok();
@@ -45,7 +45,7 @@ impl Logical {
         }
     }
 
-    /// The message for `text`, or `None` if that is not a value of this type.
+    /// Encodes `text` as this message. Returns `None` if it is not a valid value of this type.
     pub(super) fn parse(self, text: &str) -> Option<Vec<u8>> {
         let mut out = Writer::default();
         let numbers: [i64; 4] = match self {
@@ -56,7 +56,7 @@ impl Logical {
                     (place_count - i64::from(exponent.parse::<i32>().ok()?)).clamp(0, PRECISION_MAX.into());
                 let unscaled = parse_decimal(text, PRECISION_MAX, scale).ok()?;
                 out.bytes(1, unscaled);
-                // Readers round to the precision, and take zero as unlimited.
+                // Leave the precision at zero. Readers round to the precision, and treat zero as unlimited.
                 [0, 0, scale, 0]
             }
             Self::TextDecimal => {

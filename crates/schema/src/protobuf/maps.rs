@@ -1,8 +1,9 @@
-//! `map<key, value>` is short for a repeated message of two fields. Descriptors know the long form only, and Java's
-//! serializer prints that.
+//! Converts between the two forms of a map. `map<key, value>` is shorthand for a repeated entry message with
+//! two fields. Descriptors have only the expanded form, and Java's serializer prints that form.
 //!
-//! A record names its message by position, and entries that are written out count. So those of the short form come
-//! last, and the long form is only shortened where that moves no message.
+//! A record identifies its message by position, and explicit entry messages are counted. Entry messages
+//! generated from the shorthand are therefore placed last, and the expanded form is collapsed only if no
+//! message changes position.
 
 use super::syntax::{Constant, Field, Label, Message, Syntax, camel_case};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +32,8 @@ pub(super) fn write_out(message: &mut Message, syntax: Syntax) {
     }
 }
 
-/// Shortens the maps of `message` and below. Its `scope` and the names of its types are full ones, with the leading dot.
+/// Collapses the maps of `message` and its nested messages to the shorthand. `scope` and all type names must
+/// be fully qualified, with a leading dot.
 pub(super) fn shorten(message: &mut Message, scope: &str, may_move_messages: bool) {
     for inner in &mut message.messages {
         shorten(inner, &format!("{scope}.{}", inner.name), may_move_messages);

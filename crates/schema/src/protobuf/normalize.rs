@@ -1,5 +1,8 @@
-//! One spelling for what a file can say in several: full names of types, options as a descriptor gives them and by
-//! name, one statement for each range. Messages never change places, since records name them by position.
+//! Normalizes a file, so that equivalent files have the same text.
+//!
+//! Type names are fully qualified, options are written as a descriptor would give them and sorted by name,
+//! and each range gets its own statement. Messages are never reordered, because records identify them by
+//! position.
 
 use super::fields::Fields;
 use super::maps;
@@ -11,13 +14,14 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Order {
-    /// Fields and the values of enums stay where they are.
+    /// Fields and enum values keep their order.
     Kept,
-    /// They are sorted, and every map has the short form: a serializer that normalises counts messages so.
+    /// Fields and enum values are sorted, and every map uses the shorthand. A serializer that normalizes
+    /// schemas counts messages this way.
     ByNumber,
 }
 
-/// `file` is in `pool`, with its package at `scope`.
+/// Returns the normalized text. `file` must be in `pool`, with its package at `scope`.
 pub(super) fn normalize(file: &File, pool: &Pool, scope: ScopeIndex, order: Order) -> String {
     let mut file = file.clone();
     let mut normalizer = Normalizer { pool, order, room_bytes: TEXT_BYTES_MAX };
@@ -113,7 +117,7 @@ impl Normalizer<'_> {
         self.options(scope, "Enum", &mut enumeration.options);
         enumeration.values.iter_mut().for_each(|value| self.options(scope, "EnumValue", &mut value.options));
         if self.order == Order::ByNumber {
-            // proto3 wants zero first, also before negative numbers.
+            // proto3 requires zero to come first, even before negative numbers.
             enumeration
                 .values
                 .sort_by_cached_key(|value| (value.number != 0, value.number, value.name.clone()));

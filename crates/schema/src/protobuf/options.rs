@@ -1,7 +1,8 @@
-//! Options between their text and the messages that descriptors hold, such as `google.protobuf.FieldOptions`.
+//! Converts options between their text form and the messages that descriptors hold, such as
+//! `google.protobuf.FieldOptions`.
 //!
-//! An option that no import defines, or whose value does not fit, stays in the text and is in no descriptor: other
-//! registries store such schemas, and no record depends on it.
+//! An option that no import defines, or whose value is invalid, is kept in the text but omitted from the
+//! descriptor. Other registries store such schemas, and no record depends on the option.
 
 use super::builtin::STANDARD_OPTIONS;
 use super::fields::{Fields, Raw, Writer};
@@ -10,7 +11,7 @@ use super::syntax::{Constant, Label, Options, SYNTAX_DEPTH_MAX};
 use crate::error::Fault;
 use crate::limits::deeper;
 
-/// The options of one kind of element.
+/// Encodes and decodes the options of one kind of element.
 pub(super) struct OptionsOf<'a> {
     pool: &'a Pool,
     scope: ScopeIndex,
@@ -18,7 +19,7 @@ pub(super) struct OptionsOf<'a> {
 }
 
 impl Pool {
-    /// `element` is `File`, `Field`, `EnumValue` and so on.
+    /// Returns the codec for the options of `element`, which is `File`, `Field`, `EnumValue` and so on.
     pub(super) fn options_of(&self, element: &str, scope: ScopeIndex) -> OptionsOf<'_> {
         let name = format!(".google.protobuf.{element}Options");
         [(self, scope), (&*STANDARD_OPTIONS, OUTERMOST_SCOPE)]
@@ -31,9 +32,10 @@ impl Pool {
 }
 
 impl OptionsOf<'_> {
-    /// The message, and the options that are not in it.
+    /// Returns the encoded options message, and the options that could not be encoded.
     pub(super) fn encode(&self, options: &Options) -> (Vec<u8>, Options) {
-        let (mut bytes, mut unknown) = (Vec::new(), Options::new());
+        let mut bytes = Vec::new();
+        let mut unknown = Options::new();
         for option in options {
             match self.member(self.message, &option.0, &option.1) {
                 Some(field) => bytes.extend(field),
@@ -43,8 +45,10 @@ impl OptionsOf<'_> {
         (bytes, unknown)
     }
 
-    /// Fields that no import defines have no name, and are left out. `room_bytes` is what names may still take: a byte
-    /// of a descriptor can stand for a long one.
+    /// Decodes an options message. Fields that no import defines have no name and are omitted.
+    ///
+    /// `remaining_bytes` limits the total size of the names, because one byte of a descriptor can expand to a
+    /// long name.
     pub(super) fn decode(&self, fields: &Fields<'_>, room_bytes: &mut usize) -> Result<Options, Fault> {
         let mut options = Options::new();
         for (name, value) in self.members(self.message, fields, 0, room_bytes)? {
@@ -132,7 +136,8 @@ impl OptionsOf<'_> {
             items.push(item);
             Ok(())
         };
-        let (kind, is_repeated) = (field.kind, field.label == Label::Repeated);
+        let kind = field.kind;
+        let is_repeated = field.label == Label::Repeated;
         match kind {
             Kind::Message(index) => {
                 for parts in occurrences.chunks(if is_repeated { 1 } else { occurrences.len() }) {

@@ -1,4 +1,4 @@
-//! The grammar of `.proto` files. It judges form only; `check` and `link` judge the sense.
+//! The parser for `.proto` files. It checks only syntax; `check` and `link` check semantics.
 
 use super::lexer::{Lexer, float, integer};
 use super::syntax::{
@@ -31,7 +31,9 @@ impl Lexer<'_> {
             } else if self.eat("service") {
                 file.services.push(self.service()?);
             } else if !self.eat(";") && !self.definition(&mut file.body, 0)? {
-                return self.expected("message, enum, service, extend, import, option or one package");
+                return self.expected(
+                    "message, enum, service, extend, import, option or a single package statement",
+                );
             }
         }
         file.imports.sort_by_key(|import| import.0);
@@ -56,7 +58,8 @@ impl Lexer<'_> {
         Ok(syntax)
     }
 
-    /// What may stand in a file as well as in a message, if that comes next.
+    /// Parses a statement that is allowed both in a file and in a message. Returns `false` if the next
+    /// statement is not one.
     fn definition(&mut self, parent: &mut Message, depth: usize) -> Result<bool, Fault> {
         let visibility = VISIBILITIES.iter().copied().find(|keyword| {
             self.token == *keyword
@@ -92,7 +95,7 @@ impl Lexer<'_> {
                 let options = this.options_in_brackets()?;
                 // A descriptor repeats the options for each range.
                 if !options.is_empty() && ranges.len() > SYNTAX_DEPTH_MAX {
-                    return fail!("more than {SYNTAX_DEPTH_MAX} ranges share their options");
+                    return fail!("at most {SYNTAX_DEPTH_MAX} extension ranges can share the same options");
                 }
                 message.extension_ranges.push((ranges, options));
                 this.expect(";")?;
@@ -113,7 +116,7 @@ impl Lexer<'_> {
         let mut oneof = Oneof { name: self.name()?, ..Oneof::default() };
         self.block(|this| {
             if Label::ALL.iter().any(|label| label.keyword() == this.token) {
-                return fail!("a field of a oneof has no label");
+                return fail!("a field in a oneof cannot have a label");
             }
             if !this.option_statement(&mut oneof.options)? {
                 oneof.fields.push(this.field_but_no_map(parent, depth)?);
@@ -124,7 +127,7 @@ impl Lexer<'_> {
     }
 
     fn field_but_no_map(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
-        if self.is_at_map() { fail!("a map cannot stand here") } else { self.field(parent, depth) }
+        if self.is_at_map() { fail!("a map field is not allowed here") } else { self.field(parent, depth) }
     }
 
     fn is_at_map(&self) -> bool {
@@ -134,7 +137,7 @@ impl Lexer<'_> {
     fn field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
         let mut field = Field::default();
         if self.is_at_map() {
-            // Its entry is a message one level down.
+            // The map's entry is a nested message, so it needs one more level.
             deeper(depth, SYNTAX_DEPTH_MAX)?;
             *self = self.ahead().ahead();
             if !is_map_key(self.token) {
@@ -150,7 +153,7 @@ impl Lexer<'_> {
             field.is_group = field.type_name == "group";
         }
         if field.is_group && !self.token.starts_with(|first: char| first.is_ascii_uppercase()) {
-            return self.expected("a name that begins with a capital");
+            return self.expected("a name that starts with a capital letter");
         }
         field.name = self.name()?;
         self.expect("=")?;
@@ -200,9 +203,11 @@ impl Lexer<'_> {
 
     fn method(&mut self) -> Result<Method, Fault> {
         self.expect("rpc")?;
-        let (name, input) = (self.name()?, self.parameter()?);
+        let name = self.name()?;
+        let input = self.parameter()?;
         self.expect("returns")?;
-        let (output, mut options) = (self.parameter()?, Options::new());
+        let output = self.parameter()?;
+        let mut options = Options::new();
         if !self.eat(";") {
             self.block(|this| {
                 if this.option_statement(&mut options)? { Ok(()) } else { this.expected("an option") }
@@ -237,7 +242,7 @@ impl Lexer<'_> {
         if !self.eat("to") {
             return Ok((first, first));
         }
-        // Printed from descriptors, ranges may end beyond the last number.
+        // In text that was printed from a descriptor, a range may end after the maximum number.
         Ok((first, if self.eat("max") { max } else { self.number(first, i32::MAX)?.min(max) }))
     }
 
@@ -332,7 +337,7 @@ impl Lexer<'_> {
     }
 
     fn text(&mut self) -> Result<String, Fault> {
-        String::from_utf8(self.string()?).map_err(|_| Fault::new("the string is not UTF-8"))
+        String::from_utf8(self.string()?).map_err(|_| Fault::new("the string is not valid UTF-8"))
     }
 
     fn block(&mut self, mut statement: impl FnMut(&mut Self) -> Result<(), Fault>) -> Result<(), Fault> {
@@ -361,7 +366,8 @@ impl Lexer<'_> {
     }
 }
 
-/// Printing moves a group with its field, which must not change the position of any message.
+/// Sorts groups after the other messages. The printer writes a group with its field, and that must not change
+/// the position of any message.
 fn put_groups_last(message: &mut Message) {
     message.messages.sort_by_cached_key(|inner| inner.is_group.then(|| inner.name.clone()));
 }

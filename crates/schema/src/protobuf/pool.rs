@@ -1,17 +1,18 @@
-//! The types of a file and of all it imports, with names resolved. They refer to each other by index.
+//! The types of a file and all its imports, with names resolved. Types refer to each other by index.
 
 use super::fields::{GROUP_START, WITH_LENGTH};
 use super::scalar::Scalar;
 use super::syntax::Label;
 use std::collections::BTreeMap;
 
-/// Messages in messages of a record, as Protobuf's own libraries allow; each may be two levels of JSON.
+/// The maximum nesting depth of messages in a record, the same as in Protobuf's own libraries. Each message
+/// may take two levels of JSON.
 pub(super) const MESSAGE_DEPTH_MAX: usize = crate::limits::NESTING_MAX / 2;
 
 pub(super) type ScopeIndex = usize;
 pub(super) type MessageIndex = usize;
 
-/// Where packages begin.
+/// The scope that contains the top-level packages.
 pub(super) const OUTERMOST_SCOPE: ScopeIndex = 0;
 
 #[derive(Default)]
@@ -19,13 +20,13 @@ pub(super) struct Pool {
     pub(super) scopes: Vec<Scope>,
     pub(super) messages: Vec<MessageType>,
     pub(super) enums: Vec<EnumType>,
-    /// Of the schema's own file.
+    /// The package of the schema's own file.
     pub(super) package: ScopeIndex,
-    /// The outermost messages of the schema's own file.
+    /// The top-level messages of the schema's own file.
     pub(super) outermost: Vec<MessageIndex>,
 }
 
-/// A name, and the names inside it.
+/// A named symbol and the names declared inside it.
 #[derive(Default)]
 pub(super) struct Scope {
     pub(super) full_name: String,
@@ -61,27 +62,28 @@ pub(super) enum Origin {
 pub(super) struct MessageType {
     pub(super) full_name: String,
     pub(super) origin: Origin,
-    /// Then it has the fields 1 and 2.
+    /// If true, the message has the fields 1 and 2.
     pub(super) is_map_entry: bool,
-    /// With extensions.
+    /// The fields by number, including extensions.
     pub(super) fields: BTreeMap<i32, Box<FieldType>>,
-    /// By the names of the text and of JSON.
+    /// Field numbers, keyed by both the declared name and the JSON name.
     pub(super) numbers: BTreeMap<String, i32>,
-    /// The fields whose absence says something: required ones, and those that are then zero or empty.
+    /// The fields whose absence is meaningful: required fields, and fields that are zero or empty when
+    /// absent.
     pub(super) expected: Vec<i32>,
     pub(super) oneofs: Vec<String>,
     pub(super) inner: Vec<MessageIndex>,
 }
 
 pub(super) struct FieldType {
-    /// Of an extension its full name in square brackets.
+    /// The field name. For an extension, this is its full name in square brackets.
     pub(super) name: String,
     pub(super) json_name: String,
     pub(super) number: i32,
     pub(super) kind: Kind,
     pub(super) label: Label,
     pub(super) oneof: Option<usize>,
-    /// Whether zero differs from absent.
+    /// Whether a zero value can be distinguished from an absent one.
     pub(super) has_presence: bool,
     pub(super) is_packed: bool,
     pub(super) is_group: bool,
@@ -90,11 +92,11 @@ pub(super) struct FieldType {
 pub(super) struct EnumType {
     pub(super) full_name: String,
     pub(super) numbers: BTreeMap<String, i32>,
-    /// Of aliases the first.
+    /// The name of each number. If there are aliases, this is the first one.
     pub(super) names: BTreeMap<i128, String>,
 }
 
-/// The messages of `google.protobuf` that have a form of their own in JSON.
+/// The messages of `google.protobuf` that have a special JSON form.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum WellKnown {
     Any,
@@ -102,12 +104,13 @@ pub(super) enum WellKnown {
     Duration,
     FieldMask,
     Value,
-    /// Written as their only field: `Struct`, `ListValue`, and `Int32Value` with its like.
+    /// Messages that are written as their only field: `Struct`, `ListValue`, and wrappers such as
+    /// `Int32Value`.
     Wrapper,
 }
 
 impl Pool {
-    /// What `name` means where it is written in `scope`: the innermost symbol that `fits`.
+    /// Resolves `name` as it is used in `scope`. Returns the innermost symbol for which `accepts` is true.
     pub(super) fn resolve(&self, scope: ScopeIndex, name: &str, fits: fn(Symbol) -> bool) -> Option<&Scope> {
         let (scope, name) = name.strip_prefix('.').map_or((scope, name), |name| (OUTERMOST_SCOPE, name));
         std::iter::successors(Some(scope), |scope| self.scopes[*scope].parent)
@@ -129,12 +132,12 @@ impl Pool {
         if let Kind::Message(index) = self.kind(scope, name)? { Some(index) } else { None }
     }
 
-    /// The message that the URL in an `Any` ends in.
+    /// Returns the message named by the last segment of an `Any`'s type URL.
     pub(super) fn message_at_url(&self, url: &str) -> Option<&MessageType> {
         Some(&self.messages[self.message(OUTERMOST_SCOPE, url.rsplit('/').next()?)?])
     }
 
-    /// The scope of a message that was declared in `scope`.
+    /// Returns the scope of a message that is declared in `scope`.
     pub(super) fn inside(&self, scope: ScopeIndex, name: &str) -> ScopeIndex {
         self.scopes[scope].children[name]
     }
@@ -147,7 +150,8 @@ impl Pool {
         }
     }
 
-    /// `type_name` in full, with the leading dot; that of a scalar or of nothing known as it is.
+    /// Returns the fully qualified `type_name`, with a leading dot. A scalar or unknown name is returned
+    /// unchanged.
     pub(super) fn absolute(&self, scope: ScopeIndex, type_name: &str) -> String {
         match self.kind(scope, type_name) {
             None | Some(Kind::Scalar(_)) => type_name.to_owned(),
@@ -155,7 +159,7 @@ impl Pool {
         }
     }
 
-    /// The key and the value, if `field` is a map.
+    /// Returns the key and value fields, if `field` is a map.
     pub(super) fn as_map(&self, field: &FieldType) -> Option<(&FieldType, &FieldType)> {
         let Kind::Message(index) = field.kind else { return None };
         let entry = &self.messages[index];
@@ -163,14 +167,14 @@ impl Pool {
             .then(|| (&*entry.fields[&1], &*entry.fields[&2]))
     }
 
-    /// Whether this is the enum that JSON writes as `null`.
+    /// Returns whether `kind` is the enum that is written as `null` in JSON.
     pub(super) fn is_null(&self, kind: Kind) -> bool {
         matches!(kind, Kind::Enum(_)) && self.name_of(kind) == "google.protobuf.NullValue"
     }
 }
 
 impl Kind {
-    /// As what it is written.
+    /// Returns the scalar type that has the same wire encoding.
     pub(super) fn on_wire(self) -> Scalar {
         match self {
             Self::Scalar(scalar) => scalar,
@@ -179,7 +183,7 @@ impl Kind {
         }
     }
 
-    /// Numbers can be packed.
+    /// Returns whether this is a numeric type. Only those can be packed.
     pub(super) fn is_number(self) -> bool {
         self.on_wire().wire_type() != WITH_LENGTH
     }
@@ -190,7 +194,8 @@ impl MessageType {
         self.numbers.get(name).map(|number| &*self.fields[number])
     }
 
-    /// Only of built-in files, whose fields are known to be there.
+    /// Returns the well-known type of this message. Only messages from built-in files qualify, because their
+    /// fields are guaranteed to exist.
     pub(super) fn well_known(&self) -> Option<WellKnown> {
         match self.full_name.strip_prefix("google.protobuf.").filter(|_| self.origin == Origin::Builtin)? {
             "Any" => Some(WellKnown::Any),
