@@ -1,10 +1,13 @@
-//! Random transactions in virtual time: answers get lost, requests come twice and late, other producers
-//! take an id over, markers take their time, clocks are set, the coordinator crashes and loses what was not committed.
+//! A randomized simulation of transactions in virtual time. Responses are lost, requests are duplicated and
+//! delayed, other producers take over an id, markers are slow, the clock is adjusted, and the coordinator
+//! crashes and loses its uncommitted records.
 //!
-//! The partitions are a naive model of what a log checks. In the end everything has come to rest, and:
-//! - a reader of committed data sees each committed transaction whole, once and in order;
-//! - it sees nothing of an aborted one; of one whose end its client never learned, all or nothing;
-//! - no partition has an open transaction left: the last stable offset reaches the end.
+//! The partitions are a naive model of the checks in a log. Once everything has settled, the test checks
+//! that:
+//! - a `read_committed` consumer sees each committed transaction completely, once and in order;
+//! - it sees nothing of an aborted transaction, and all or nothing of one whose result the client never
+//!   learned;
+//! - no partition has an open transaction, so the last stable offset reaches the log end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,20 +33,20 @@ enum Outcome {
     Unknown,
 }
 
-/// What a client's transaction did, and what it was told.
+/// A client's transaction: its acknowledged writes and the result that the client saw.
 struct Attempt {
     acked: BTreeSet<(usize, Value)>,
     outcome: Outcome,
 }
 
-/// What a client does next.
+/// The next action of a client.
 enum Stage {
     Init {
         expected: Option<Producer>,
         asked: Option<ReplyKey>,
     },
     Writing,
-    /// Joins the partition, or asks whether it is in, and writes then.
+    /// The client is adding or verifying the partition, and will then write to it.
     Joining {
         partition: usize,
         asked: ReplyKey,
@@ -52,7 +55,7 @@ enum Stage {
         ending: Ending,
         asked: Option<ReplyKey>,
     },
-    /// Another has taken the id over.
+    /// Another producer has taken over the transactional id.
     Fenced,
 }
 
@@ -62,10 +65,10 @@ struct Client {
     producer: Producer,
     stage: Stage,
     attempt: usize,
-    /// What a client of the first version has added to its transaction.
+    /// The partitions that a transaction version 1 client has added to its transaction.
     joined: BTreeSet<usize>,
     written: usize,
-    /// Something of it got no answer: it may not be committed.
+    /// Whether a request in the transaction got no response, so that it must not be committed.
     is_doubtful: bool,
 }
 
@@ -82,12 +85,12 @@ impl Random {
     }
 }
 
-/// Who writes the markers of one transactional id.
+/// Writes the markers of one transactional id.
 struct Writer {
     markers: Markers,
-    /// Where they are still missing.
+    /// The partitions that still need a marker.
     left: Vec<usize>,
-    /// The coordinator is told that none is.
+    /// The pending `MarkersWritten` request.
     asked: Option<ReplyKey>,
 }
 
@@ -97,9 +100,9 @@ struct Simulation {
     partitions: Vec<Partition>,
     clients: Vec<Client>,
     attempts: Vec<Attempt>,
-    /// Sent before, and still on some way.
+    /// Copies of earlier requests that will arrive late.
     late: Vec<TransactionCommand>,
-    /// Writes that were verified and have not reached their log.
+    /// Writes that were verified but have not reached their log yet.
     on_the_way: Vec<(usize, Producer, Value)>,
     writers: Vec<Writer>,
 }
@@ -155,7 +158,8 @@ impl Simulation {
     }
 
     fn ask(&mut self, command: TransactionCommand) -> ReplyKey {
-        // Before the second version nothing tells a late end from that of the next transaction (KIP-890).
+        // Before transaction version 2, a late EndTxn is indistinguishable from that of the next transaction
+        // (KIP-890).
         let may_be_late = !matches!(
             &command,
             TransactionCommand::EndTxn(EndTxn { client_version, .. }) if *client_version < EPOCH_BUMP_LEVEL
@@ -172,12 +176,13 @@ impl Simulation {
             1 => self.perform_some(),
             2 => self.perform_some(),
             3 if self.random.one_in(3) => {
-                // A month in which it did not run cannot be told from a clock that is ahead.
+                // A reloaded coordinator cannot distinguish a clock that is ahead from a month of downtime.
                 self.world.clock_ms = self.world.clock_ms.min(0);
                 let kept = self.random.below(self.world.uncommitted_count() + 1);
                 self.world.crash(kept);
                 if self.random.one_in(2) {
-                    // The whole process: what it was at is forgotten, and what a load asks for is not.
+                    // The whole process crashes. Its work in progress is lost, but the effects requested by
+                    // the reload are kept.
                     self.writers.clear();
                     self.world.effects.clear();
                     self.world.crash(0);
@@ -194,7 +199,7 @@ impl Simulation {
             6 if !self.on_the_way.is_empty() => {
                 let (partition, producer, value) =
                     self.on_the_way.remove(self.random.below(self.on_the_way.len()));
-                // Nobody waits for its answer any more.
+                // The client is no longer waiting for the response.
                 self.partitions[partition].append(producer, value);
             }
             7 if self.random.one_in(6) => {
@@ -210,7 +215,8 @@ impl Simulation {
         }
     }
 
-    /// As the broker does: of one id one writer at a time, which asks first what it shall write.
+    /// Performs part of the pending effects as the broker does: there is one writer per id at a time, and it
+    /// first requests the markers to write.
     fn perform_some(&mut self) {
         if let Some(place) = (!self.writers.is_empty()).then(|| self.random.below(self.writers.len())) {
             let Writer { markers, left, asked } = &mut self.writers[place];
@@ -221,7 +227,7 @@ impl Simulation {
                 if self.world.take_reply(key).is_some() {
                     self.writers.remove(place);
                 } else if !self.world.is_parked(key) {
-                    // The coordinator is a new one, and has heard or not.
+                    // The coordinator was reloaded and may not have received the request, so send it again.
                     *asked = None;
                 }
             } else {
@@ -252,7 +258,7 @@ impl Simulation {
         }
     }
 
-    /// The answer; `Some(None)` if there will be none, or the client does not wait any longer.
+    /// Returns the reply, or `Some(None)` if it was lost or the client stops waiting.
     fn answer(&mut self, key: ReplyKey) -> Option<Option<TransactionReply>> {
         if let Some(reply) = self.world.take_reply(key) {
             return Some((!self.random.one_in(10)).then_some(reply));
@@ -331,14 +337,16 @@ impl Simulation {
 
     fn verify(&mut self, index: usize, partition: usize) {
         let transactional_id = (*self.clients[index].id).into();
-        let (producer, partitions) = (self.clients[index].producer, partitions(&[partition as i32]));
+        let producer = self.clients[index].producer;
+        let partitions = partitions(&[partition as i32]);
         let command = TransactionCommand::VerifyPartitions { transactional_id, producer, partitions };
         let asked = self.ask(command);
         self.partitions[partition].begin_verification(producer, asked);
         self.clients[index].stage = Stage::Joining { partition, asked };
     }
 
-    /// A client of the first version adds the partition itself, and its leader verifies that.
+    /// Handles the reply to adding or verifying a partition. A version 1 client adds the partition itself,
+    /// and the partition leader then verifies it.
     fn hear_join(&mut self, index: usize, partition: usize, key: ReplyKey) {
         let Some(reply) = self.answer(key) else { return };
         let Client { producer, version, .. } = self.clients[index];
@@ -367,7 +375,7 @@ impl Simulation {
         client.stage = Stage::Writing;
         let producer = client.producer;
         if self.random.one_in(10) {
-            // It gets no answer, and may arrive at any time.
+            // The write gets no response and may arrive at any time.
             self.on_the_way.push((partition, producer, value));
             self.clients[index].is_doubtful = true;
         } else if self.partitions[partition].append(producer, value) {
@@ -410,7 +418,8 @@ impl Simulation {
                 if version >= EPOCH_BUMP_LEVEL {
                     client.producer = next;
                 } else if is_doubtful {
-                    // Without an epoch for each transaction the client takes care of what may still arrive.
+                    // Without a per-transaction epoch, the client bumps its epoch to fence writes that may
+                    // still arrive.
                     client.stage = Stage::Init { expected: Some(producer), asked: None };
                 }
             }
@@ -418,7 +427,7 @@ impl Simulation {
                 let client = &mut self.clients[index];
                 client.stage = match error.name() {
                     "CONCURRENT_TRANSACTIONS" => Stage::Ending { ending, asked: None },
-                    // There was nothing to end, or it timed out.
+                    // There was no transaction to end, or it timed out.
                     "INVALID_TXN_STATE" => Stage::Init { expected: Some(producer), asked: None },
                     _ => Stage::Fenced,
                 };
@@ -427,7 +436,7 @@ impl Simulation {
         }
     }
 
-    /// Nobody asks any more; time passes until all is over.
+    /// Stops the clients and lets time pass until every transaction has ended.
     fn come_to_rest(&mut self) {
         self.world.commits_at_once = true;
         self.world.commit();
@@ -443,17 +452,17 @@ impl Simulation {
     }
 
     fn check(&self) {
-        assert!(!self.world.has_forgotten(), "an id that was just used");
+        assert!(!self.world.has_forgotten(), "a recently used transactional id expired");
         let mut seen: BTreeSet<(usize, Value)> = BTreeSet::new();
         for (index, partition) in self.partitions.iter().enumerate() {
-            assert_eq!(partition.open_producer(), None, "it hangs in partition {index}");
+            assert_eq!(partition.open_producer(), None, "partition {index} has a hanging transaction");
             let committed = partition.committed();
             assert!(
                 committed.windows(2).all(|pair| pair[0].0 != pair[1].0 || pair[0].1 < pair[1].1),
                 "out of order in partition {index}: {committed:?}"
             );
             for value in committed {
-                assert!(seen.insert((index, value)), "{value:?} twice in partition {index}");
+                assert!(seen.insert((index, value)), "{value:?} appears twice in partition {index}");
             }
         }
         for (number, attempt) in self.attempts.iter().enumerate() {
@@ -467,7 +476,7 @@ impl Simulation {
                 }
                 Outcome::Unknown => assert!(
                     visible.is_empty() || visible == attempt.acked,
-                    "transaction {number} is torn: {visible:?} of {:?}",
+                    "transaction {number} is partially visible: {visible:?} of {:?}",
                     attempt.acked
                 ),
             }
@@ -486,14 +495,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn transactions_are_whole_or_not_at_all(seed in any::<u64>()) {
+    fn transactions_are_atomic(seed in any::<u64>()) {
         run(seed).check();
     }
 }
 
-/// What the property rests on does happen.
+/// Checks that the simulation produces the situations that the property test depends on.
 #[test]
-fn the_simulation_commits_aborts_crashes_and_leaves_in_doubt() {
+fn the_simulation_produces_committed_aborted_and_unknown_outcomes() {
     let mut counts = BTreeMap::new();
     for seed in 0..20 {
         for attempt in run(seed).attempts.iter().filter(|attempt| !attempt.acked.is_empty()) {
@@ -506,6 +515,6 @@ fn the_simulation_commits_aborts_crashes_and_leaves_in_doubt() {
 }
 
 #[test]
-fn partitions_of_the_topic_are_numbered_as_their_models() {
+fn partition_indexes_match_the_model() {
     assert!(partitions(&[2]).contains("t", PartitionIndex(2)));
 }

@@ -1,5 +1,5 @@
-//! Conversations with a transaction coordinator: what producers ask, which records follow, what they are
-//! told, which markers are asked for.
+//! Transcript tests of the transaction coordinator, which show the producers' requests, the records, the
+//! responses and the marker requests.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ fn verify(producer: Producer, partitions: Partitions) -> TransactionCommand {
     TransactionCommand::VerifyPartitions { transactional_id: ID.into(), producer, partitions }
 }
 
-/// Asks, and once more with a fresh id if one is needed, as the handlers do.
+/// Sends a command and, like the broker's handlers, retries with a new producer id if one is needed.
 fn say(world: &mut World, command: TransactionCommand) -> Option<TransactionReply> {
     let key = world.ask(command.clone());
     let reply = world.take_reply(key);
@@ -55,7 +55,7 @@ fn say(world: &mut World, command: TransactionCommand) -> Option<TransactionRepl
             TransactionCommand::InitProducerId(InitProducerId { fresh: id, ..request })
         }
         TransactionCommand::EndTxn(request) => TransactionCommand::EndTxn(EndTxn { fresh: id, ..request }),
-        other => panic!("{other:?} needs no producer id"),
+        other => panic!("{other:?} should not need a producer id"),
     };
     let key = world.ask(command);
     world.take_reply(key)
@@ -89,7 +89,7 @@ fn begun(level: i16) -> World {
     world
 }
 
-/// The transactional id's producer has come to its last epoch.
+/// Returns a world in which the producer has reached its last epoch.
 fn worn_out() -> World {
     let mut world = begun(2);
     for epoch in 0..i16::MAX - 1 {
@@ -100,17 +100,17 @@ fn worn_out() -> World {
 }
 
 #[test]
-fn two_transactions_of_the_first_version() {
+fn two_transactions_at_version_1() {
     let mut world = World::new(2);
     say(&mut world, init(None));
     say(&mut world, add(producer(1000, 0), partitions(&[0]), 0));
     say(&mut world, add(producer(1000, 0), partitions(&[0, 1]), 0));
-    // They are there already: nothing is written.
+    // The partition is already in the transaction, so nothing is written.
     say(&mut world, add(producer(1000, 0), partitions(&[1]), 0));
     say(&mut world, verify(producer(1000, 0), partitions(&[1, 2])));
     say(&mut world, end(producer(1000, 0), Ending::Commit, 0));
     perform(&mut world);
-    // The answer got lost; the other end is no retry.
+    // The client retries after a lost response. An abort does not count as a retry of the commit.
     say(&mut world, end(producer(1000, 0), Ending::Commit, 0));
     say(&mut world, end(producer(1000, 0), Ending::Abort, 0));
     say(&mut world, add(producer(1000, 0), partitions(&[2]), 0));
@@ -120,13 +120,14 @@ fn two_transactions_of_the_first_version() {
 }
 
 #[test]
-fn two_transactions_of_the_second_version() {
+fn two_transactions_at_version_2() {
     let mut world = World::new(2);
     say(&mut world, init(None));
     say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
     say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
     perform(&mut world);
-    // The answer got lost; the other end is no retry; and to commit nothing is a mistake.
+    // The client retries after a lost response. An abort does not count as a retry of the commit, and
+    // committing an empty transaction is an error.
     say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
     say(&mut world, end(producer(1000, 0), Ending::Abort, 2));
     say(&mut world, end(producer(1000, 1), Ending::Commit, 2));
@@ -134,18 +135,19 @@ fn two_transactions_of_the_second_version() {
     say(&mut world, add(producer(1000, 1), partitions(&[1]), 2));
     say(&mut world, end(producer(1000, 1), Ending::Abort, 2));
     perform(&mut world);
-    // Who is not sure whether anything arrived aborts: there is nothing to mark.
+    // A client that does not know whether anything arrived aborts. There are no markers to write.
     say(&mut world, end(producer(1000, 2), Ending::Abort, 2));
     assert_snapshot!(world.take_transcript());
 }
 
 #[test]
-fn who_comes_while_markers_are_on_their_way_waits_a_moment() {
+fn requests_wait_briefly_while_markers_are_written() {
     let mut world = begun(2);
     say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
     say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
     world.take_transcript();
-    // The retry, the next transaction and another producer; a late write is refused at once.
+    // The retry and the next transaction wait for the markers. Verification for a late write is rejected
+    // immediately.
     say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
     say(&mut world, add(producer(1000, 1), partitions(&[0]), 2));
     say(&mut world, verify(producer(1000, 1), partitions(&[0])));
@@ -159,7 +161,7 @@ fn who_comes_while_markers_are_on_their_way_waits_a_moment() {
 }
 
 #[test]
-fn another_producer_begins_and_the_open_transaction_is_aborted_first() {
+fn a_new_producer_aborts_the_open_transaction_first() {
     for level in [1, 2] {
         let mut world = begun(level);
         say(&mut world, add(producer(1000, 0), partitions(&[0]), level));
@@ -184,7 +186,7 @@ fn markers_of_one_transaction_do_not_complete_the_next() {
     };
     let written = prepare(&mut world, 0);
     world.ask(written.clone());
-    // The answer is lost, the record is not.
+    // The response is lost, but the record survives.
     world.crash(0);
     prepare(&mut world, 1);
     world.ask(written);
@@ -193,7 +195,7 @@ fn markers_of_one_transaction_do_not_complete_the_next() {
 }
 
 #[test]
-fn where_the_next_producer_id_cannot_be_written_it_is_not_promised() {
+fn a_next_producer_id_that_cannot_be_stored_is_not_returned() {
     let mut world = World::new(0);
     say(&mut world, init(None));
     for epoch in 0..i16::MAX - 1 {
@@ -205,9 +207,9 @@ fn where_the_next_producer_id_cannot_be_written_it_is_not_promised() {
     assert_eq!(say(&mut world, end(last, Ending::Commit, 2)), told);
 }
 
-/// Kafka 4.3 takes this for a repeated end, and gives the fenced producer the epoch of the living one.
+/// Kafka 4.3 treats this as a retried EndTxn and gives the fenced producer the epoch of the active one.
 #[test]
-fn who_is_fenced_does_not_get_the_epoch_of_a_producer_of_the_first_version() {
+fn a_fenced_producer_does_not_get_the_epoch_of_a_version_1_producer() {
     let mut world = begun(2);
     say(&mut world, init(None));
     say(&mut world, add(producer(1000, 1), partitions(&[0]), 0));
@@ -218,13 +220,13 @@ fn who_is_fenced_does_not_get_the_epoch_of_a_producer_of_the_first_version() {
 }
 
 #[test]
-fn a_producer_goes_on_after_an_error_and_may_ask_again() {
+fn a_producer_can_reinitialize_after_an_error_and_retry() {
     let mut world = begun(2);
     say(&mut world, init(Some(producer(1000, 0))));
     say(&mut world, init(Some(producer(1000, 0))));
     say(&mut world, init(Some(producer(1000, 2))));
     say(&mut world, init(Some(producer(999, 1))));
-    // Somebody else begins: now the one before is fenced.
+    // Another producer starts, which fences the previous one.
     say(&mut world, init(None));
     say(&mut world, init(Some(producer(1000, 1))));
     say(&mut world, init(Some(producer(1000, 0))));
@@ -247,22 +249,34 @@ fn a_transaction_that_takes_too_long_is_aborted() {
 }
 
 #[test]
-fn a_clock_that_is_set_moves_no_timeout() {
+fn adjusting_the_clock_does_not_affect_timeouts() {
     for clock_ms in [-900_000, 30 * 24 * 3_600_000] {
         let mut world = begun(2);
         say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
         world.advance(30_000);
         world.clock_ms = clock_ms;
         world.advance(30_000);
-        assert!(!world.take_transcript().contains("PrepareAbort"), "early, set by {clock_ms} ms");
+        assert!(
+            !world.take_transcript().contains("PrepareAbort"),
+            "aborted too early with a clock offset of {clock_ms} ms"
+        );
         world.advance(10_000);
-        assert!(world.take_transcript().contains("PrepareAbort"), "late, set by {clock_ms} ms");
-        // Nor does it make an id old.
+        assert!(
+            world.take_transcript().contains("PrepareAbort"),
+            "not aborted in time with a clock offset of {clock_ms} ms"
+        );
+        // The clock change does not affect the expiry of the transactional id either.
         perform(&mut world);
         world.advance(6 * 24 * 3_600_000);
-        assert!(!world.take_transcript().contains("forgotten"), "set by {clock_ms} ms");
+        assert!(
+            !world.take_transcript().contains("forgotten"),
+            "expired too early with a clock offset of {clock_ms} ms"
+        );
         world.advance(2 * 24 * 3_600_000);
-        assert!(world.take_transcript().contains("forgotten"), "set by {clock_ms} ms");
+        assert!(
+            world.take_transcript().contains("forgotten"),
+            "did not expire with a clock offset of {clock_ms} ms"
+        );
     }
 }
 
@@ -272,7 +286,7 @@ fn epochs_run_out_and_the_producer_id_changes() {
     let last = i16::MAX - 1;
     say(&mut world, add(producer(1000, last), partitions(&[0]), 2));
     say(&mut world, end(producer(1000, last), Ending::Commit, 2));
-    // The client has its next id before the markers are written.
+    // The client uses its next producer id before the markers are written.
     say(&mut world, add(producer(1001, 0), partitions(&[1]), 2));
     perform(&mut world);
     say(&mut world, end(producer(1001, 0), Ending::Commit, 2));
@@ -281,7 +295,7 @@ fn epochs_run_out_and_the_producer_id_changes() {
 }
 
 #[test]
-fn the_end_that_used_up_the_epochs_may_be_asked_for_again() {
+fn the_end_txn_that_exhausts_the_epoch_can_be_retried() {
     let mut world = worn_out();
     let last = producer(1000, i16::MAX - 1);
     say(&mut world, add(last, partitions(&[0]), 2));
@@ -298,7 +312,7 @@ fn the_end_that_used_up_the_epochs_may_be_asked_for_again() {
 }
 
 #[test]
-fn without_an_epoch_left_a_producer_that_begins_or_is_too_slow_gets_another_id() {
+fn an_init_or_timeout_at_the_last_epoch_allocates_a_new_producer_id() {
     let last = producer(1000, i16::MAX - 1);
     let mut world = worn_out();
     assert_eq!(say(&mut world, init(None)), Some(TransactionReply::InitProducerId(Ok(producer(1001, 0)))));
@@ -315,17 +329,17 @@ fn without_an_epoch_left_a_producer_that_begins_or_is_too_slow_gets_another_id()
 }
 
 #[test]
-fn a_crash_goes_on_where_the_log_ends() {
+fn after_a_crash_the_coordinator_resumes_from_its_log() {
     let mut world = begun(2);
     world.commits_at_once = false;
     say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
     world.commit();
-    // Decided, written, and lost: nobody was told.
+    // The decision is written but lost before the client gets a response.
     say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
     world.crash(0);
     say(&mut world, end(producer(1000, 0), Ending::Abort, 2));
     world.commit();
-    // The markers may be written or not: they are asked for again.
+    // The markers may or may not have been written, so they are requested again.
     world.effects.clear();
     world.crash(0);
     perform(&mut world);
@@ -335,7 +349,7 @@ fn a_crash_goes_on_where_the_log_ends() {
 }
 
 #[test]
-fn an_id_that_nobody_uses_is_forgotten_but_never_an_open_transaction() {
+fn an_unused_id_expires_unless_its_transaction_is_open() {
     let mut world = begun(2);
     let other = InitProducerId {
         transactional_id: "open".into(),
@@ -361,11 +375,12 @@ fn an_id_that_nobody_uses_is_forgotten_but_never_an_open_transaction() {
 }
 
 #[test]
-fn without_its_last_word_an_id_is_forgotten_unless_its_end_was_decided() {
+fn a_replay_gap_removes_an_id_unless_its_transaction_is_prepared() {
     for is_known in [true, false] {
         let mut world = begun(2);
         let begin = |world: &mut World, id: &str| {
-            let (transactional_id, fresh) = (Arc::<str>::from(id), world.fresh_id());
+            let transactional_id = Arc::<str>::from(id);
+            let fresh = world.fresh_id();
             world.call(TransactionCommand::InitProducerId(InitProducerId {
                 transactional_id: transactional_id.clone(),
                 timeout_ms: 60_000,
@@ -391,7 +406,7 @@ fn without_its_last_word_an_id_is_forgotten_unless_its_end_was_decided() {
         begin(&mut world, "later");
         let about = [TransactionRecord::new("open".into(), None, 1)];
         let forgotten = world.machine.go_on_without(lost, is_known.then_some(&about[..]));
-        assert_eq!(forgotten, ["open".into()], "{ID} had nothing open");
+        assert_eq!(forgotten, ["open".into()], "{ID} had no open transaction");
         let mut is_there = |id: &str| {
             let described = world.call(TransactionCommand::Describe(id.into()));
             matches!(described, TransactionReply::Described(Some(_)))
@@ -402,7 +417,7 @@ fn without_its_last_word_an_id_is_forgotten_unless_its_end_was_decided() {
 }
 
 #[test]
-fn what_may_not_be_is_refused() {
+fn invalid_requests_are_rejected() {
     let mut world = begun(2);
     for timeout_ms in [0, -1, 900_001] {
         let request = InitProducerId { transactional_id: ID.into(), timeout_ms, expected: None, fresh: None };

@@ -1,11 +1,12 @@
-//! A transaction coordinator with a log in memory that commits late, timers and virtual time.
+//! A test harness that runs a transaction coordinator with an in-memory log, delayed commits, timers and
+//! virtual time.
 //!
-//! It does what the broker's coordinator host does: records are applied right after the decision that
-//! wrote them; answers and effects leave once the log is committed as far as it was written then. A
-//! crash loses what was not committed and replays the rest. What it deliberately does not do: write
-//! markers; the tests perform the effects.
+//! It behaves like the broker's coordinator host. Records are applied right after the decision that wrote
+//! them, and replies and effects are released once the log is committed up to that point. A crash loses the
+//! uncommitted records and replays the rest. The harness deliberately does not write markers; the tests
+//! perform the effects.
 //!
-//! Invariant: a key is answered at most once, and only if it was asked.
+//! Invariant: a key gets at most one reply, and only if its request was sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write;
@@ -27,29 +28,30 @@ use klamm_protocol::messages::metadata_records::FeatureLevelRecord;
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::WireStr;
 
-/// What a wall clock shows when the world begins.
+/// The wall-clock time at the start of a test.
 const WALL_START: WallMs = WallMs(1_000_000);
-/// By how much simulations set it: back by more than any timeout, right, and forward by more than any retention.
+/// The wall-clock offsets that simulations use: behind by more than any timeout, correct, and ahead by more
+/// than any retention.
 pub const CLOCKS_MS: [i64; 3] = [-900_000, 0, 30 * 24 * 3_600_000];
 
-/// What waits for a commit.
+/// A reply or effect that is waiting for a commit.
 enum Held {
     Reply(ReplyKey, TransactionReply),
     Effect(TransactionEffect),
 }
 
-/// A coordinator, its log, and what was said.
+/// A coordinator, its log and the transcript.
 pub struct World {
     pub machine: TransactionCoordinator,
     pub now: MonoMs,
-    /// By how much the wall's clock was set forward, or back.
+    /// The offset of the wall clock from the true time.
     pub clock_ms: i64,
-    /// The same when the machine was loaded.
+    /// The value of `clock_ms` when the coordinator was loaded.
     loaded_clock_ms: i64,
     pub settings: TransactionSettings,
-    /// Committed, and not performed yet.
+    /// The effects that are committed but have not been performed yet.
     pub effects: VecDeque<TransactionEffect>,
-    /// Commits at once what is written.
+    /// Whether records are committed as soon as they are written.
     pub commits_at_once: bool,
     log: Vec<(Bytes, Option<Bytes>)>,
     committed: usize,
@@ -65,7 +67,7 @@ pub struct World {
 }
 
 impl World {
-    /// With `transaction.version` finalized at `level`.
+    /// Creates a world with `transaction.version` finalized at `level`.
     pub fn new(level: i16) -> Self {
         let mut image = MetadataImage::default();
         let feature = FeatureLevelRecord {
@@ -99,13 +101,13 @@ impl World {
         world
     }
 
-    /// An id that nobody had before.
+    /// Allocates a new producer id.
     pub fn fresh_id(&mut self) -> ProducerId {
         self.next_producer_id += 1;
         ProducerId(self.next_producer_id - 1)
     }
 
-    /// Asks; the answer, once there is one, waits for [`Self::take_reply`].
+    /// Sends a command. Use [`Self::take_reply`] to get the reply once it is available.
     pub fn ask(&mut self, command: TransactionCommand) -> ReplyKey {
         let key = ReplyKey(self.next_key);
         self.next_key += 1;
@@ -115,29 +117,29 @@ impl World {
         key
     }
 
-    /// Asks what is answered at once.
+    /// Sends a command that gets an immediate reply, and returns that reply.
     pub fn call(&mut self, command: TransactionCommand) -> TransactionReply {
         let key = self.ask(command);
-        self.take_reply(key).expect("answered at once")
+        self.take_reply(key).expect("the reply is immediate")
     }
 
-    /// The answer to `key`, once.
+    /// Removes and returns the reply for `key`.
     pub fn take_reply(&mut self, key: ReplyKey) -> Option<TransactionReply> {
         self.replies.remove(&key)
     }
 
-    /// Whether an answer to `key` may still come.
+    /// Returns whether a reply for `key` may still arrive.
     pub fn is_parked(&self, key: ReplyKey) -> bool {
         self.parked.contains(&key)
     }
 
-    /// Everything that was written counts.
+    /// Commits all written records and releases their replies and effects.
     pub fn commit(&mut self) {
         self.committed = self.log.len();
         while let Some((_, held)) = self.held.pop_front_if(|(end, _)| *end <= self.committed) {
             match held {
                 Held::Reply(key, reply) => {
-                    assert!(self.parked.remove(&key), "#{} is answered twice, or was not asked", key.0);
+                    assert!(self.parked.remove(&key), "#{} got a second reply or was never sent", key.0);
                     writeln!(self.transcript, "< #{} {}", key.0, shown(&reply)).unwrap();
                     self.replies.insert(key, reply);
                 }
@@ -149,15 +151,17 @@ impl World {
         }
     }
 
-    /// Sets the wall's clock to so much more than is right. Not ahead where it was behind when the machine was loaded:
-    /// two wrong clocks cannot be told from time that passed.
+    /// Sets the wall clock's offset from the true time.
+    ///
+    /// A positive offset is ignored if the clock was already wrong when the coordinator was loaded, because
+    /// the difference between two wrong clocks is indistinguishable from elapsed time.
     pub fn set_clock(&mut self, ms: i64) {
         if ms <= 0 || self.loaded_clock_ms == 0 {
             self.clock_ms = ms;
         }
     }
 
-    /// Lets `ms` milliseconds pass; timers fire on the way.
+    /// Advances time by `ms` milliseconds, firing the timers that become due.
     pub fn advance(&mut self, ms: u64) {
         let until = self.now.plus_ms(ms);
         while let Some((timer, at)) =
@@ -171,20 +175,20 @@ impl World {
             let heard = self.transcript.len();
             self.turn(|machine, cx, out| machine.expire(cx, timer, out));
             if self.transcript.trim_end().len() < heard {
-                // Nothing came of it.
+                // Omit timers that had no effect.
                 self.transcript.truncate(start);
             }
         }
         self.now = until;
     }
 
-    /// Whether an id was forgotten.
+    /// Returns whether any transactional id has expired.
     pub fn has_forgotten(&self) -> bool {
         self.log.iter().any(|(_, value)| value.is_none())
     }
 
-    /// Loses all that is not committed but the first `kept` entries of it, ends the machine and loads a new
-    /// one. Nobody answers those who wait.
+    /// Drops the coordinator and loads a new one. Only the first `kept` uncommitted records survive, and
+    /// pending requests get no reply.
     pub fn crash(&mut self, kept: usize) {
         writeln!(self.transcript, "! crash").unwrap();
         self.log.truncate(self.committed + kept);
@@ -197,23 +201,23 @@ impl World {
         self.machine = TransactionCoordinator::default();
         for (offset, (key, value)) in (0..).zip(&self.log) {
             let record = TransactionRecord::decode(Some(key.clone()), value.clone());
-            let record = record.expect("written here").expect("a kind of ours");
+            let record = record.expect("the record decodes").expect("the record type is known");
             self.machine.apply(At { offset: Offset(offset), transaction: None }, &record);
         }
         self.turn(|machine, cx, out| machine.loaded(cx, out));
     }
 
-    /// Where the next record will lie.
+    /// Returns the offset of the next record.
     pub fn next_offset(&self) -> Offset {
         Offset(self.log.len() as i64)
     }
 
-    /// How much is written and not committed.
+    /// Returns the number of records that are written but not committed.
     pub fn uncommitted_count(&self) -> usize {
         self.log.len() - self.committed
     }
 
-    /// Everything since the last call.
+    /// Returns the transcript since the previous call.
     pub fn take_transcript(&mut self) -> String {
         std::mem::take(&mut self.transcript)
     }
@@ -237,9 +241,9 @@ impl World {
         for record in out.records {
             let at = At { offset: Offset(self.log.len() as i64), transaction: None };
             writeln!(self.transcript, "  {}: {}", at.offset.0, written(&record)).unwrap();
-            let (key, value) = record.encode().expect("a record that its version can say");
+            let (key, value) = record.encode().expect("the record can be encoded");
             let decoded = TransactionRecord::decode(Some(key.clone()), value.clone()).unwrap();
-            assert_eq!(decoded.as_ref(), Some(&record), "read back");
+            assert_eq!(decoded.as_ref(), Some(&record), "the record must round-trip");
             self.machine.apply(at, &record);
             self.log.push((key, value));
         }
@@ -262,12 +266,12 @@ impl World {
     }
 }
 
-/// A producer.
+/// Returns a producer with this id and epoch.
 pub fn producer(id: i64, epoch: i16) -> Producer {
     Producer { id: ProducerId(id), epoch: klamm_protocol::ids::ProducerEpoch(epoch) }
 }
 
-/// Partitions of the topic `t`.
+/// Returns a set of partitions of topic `t`.
 pub fn partitions(indexes: &[i32]) -> Partitions {
     let mut partitions = Partitions::default();
     indexes.iter().for_each(|index| partitions.insert("t", PartitionIndex(*index)));
@@ -300,7 +304,7 @@ fn written(record: &TransactionRecord) -> String {
     text
 }
 
-/// `Debug` without what a reader stumbles over.
+/// Returns the `Debug` output without its noisiest parts.
 fn shown(value: &impl std::fmt::Debug) -> String {
     format!("{value:?}")
         .replace("transactional_id: ", "")

@@ -1,12 +1,12 @@
-//! A group coordinator with a log in memory, timers and virtual time.
+//! A test harness that runs a group coordinator with an in-memory log, timers and virtual time.
 //!
-//! It does what the broker's coordinator host does: records are applied right after the decision that
-//! wrote them, replies are handed out, timers fire in the order of their times. A crash replays the
-//! log's bytes into a new machine and drops whoever waits. What it is told to refuse, or is too large for a batch, is
-//! not applied and answered with an error. What it deliberately does not do: delay a commit.
+//! It behaves like the broker's coordinator host. Records are applied right after the decision that wrote
+//! them, replies are delivered, and timers fire in deadline order. A crash replays the log's bytes into a new
+//! coordinator and drops the pending requests. An append that the test rejects, or that is too large for a
+//! batch, is not applied and gets an error response. The harness deliberately never delays a commit.
 //!
-//! Invariants: a key is answered at most once, and only if it was asked; a record that is read back
-//! says what was written.
+//! Invariants: a key gets at most one reply, and only if its request was sent. Every record decodes to the
+//! value that was written.
 
 mod refusal;
 mod shown;
@@ -31,12 +31,13 @@ use klamm_protocol::messages::metadata_records::{
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::WireStr;
 
-/// What a wall clock shows when the world begins.
+/// The wall-clock time at the start of a test.
 pub const WALL_START: WallMs = WallMs(1_000_000);
-/// By how much simulations set it: back by more than any timeout, right, and forward by more than any retention.
+/// The wall-clock offsets that simulations use: behind by more than any timeout, correct, and ahead by more
+/// than any retention.
 pub const CLOCKS_MS: [i64; 3] = [-900_000, 0, 30 * 24 * 3_600_000];
 
-/// One entry of the partition's log, as bytes.
+/// An encoded record in the partition's log.
 #[derive(Clone, Debug)]
 pub struct Entry {
     at: At,
@@ -44,29 +45,29 @@ pub struct Entry {
     value: Option<Bytes>,
 }
 
-/// A coordinator, its log, and what was said.
+/// A coordinator, its log and the transcript.
 pub struct World {
     pub machine: GroupCoordinator,
     pub log: Vec<Entry>,
     pub now: MonoMs,
-    /// By how much the wall's clock was set forward, or back.
+    /// The offset of the wall clock from the true time.
     pub clock_ms: i64,
-    /// The same when the machine was loaded.
+    /// The value of `clock_ms` when the coordinator was loaded.
     loaded_clock_ms: i64,
     pub image: MetadataImage,
     pub settings: GroupSettings,
-    /// What the topic takes.
+    /// The largest batch that the topic accepts.
     pub batch_bytes_max: usize,
-    /// So many outcomes with records the log does not take from now on.
+    /// The number of upcoming appends that the log rejects.
     pub refusals_left: u32,
     pub timers: BTreeMap<GroupTimer, MonoMs>,
-    /// Asked and not answered yet.
+    /// The requests that have no reply yet.
     pub parked: BTreeSet<ReplyKey>,
-    /// Asked for, and not taken yet; a crash does not call them back.
+    /// The effects that the test has not taken yet. A crash does not cancel them.
     pub effects: Vec<GroupEffect>,
-    /// Answered, and not taken yet.
+    /// The replies that the test has not taken yet.
     replies: BTreeMap<ReplyKey, GroupReply>,
-    /// Requests, answers and records are not spelled out, which takes most of the time.
+    /// Omits requests, replies and records from the transcript, since formatting them takes most of the time.
     pub is_quiet: bool,
     transcript: String,
     given: BTreeMap<String, String>,
@@ -77,12 +78,12 @@ pub struct World {
 }
 
 impl World {
-    /// With Kafka's defaults.
+    /// Creates a world with Kafka's default configuration.
     pub fn new() -> Self {
         Self::with_configs(&[])
     }
 
-    /// With some of the broker's keys set.
+    /// Creates a world with these broker settings.
     pub fn with_configs(configs: &[(&str, &str)]) -> Self {
         let mut world = Self {
             machine: GroupCoordinator::default(),
@@ -113,13 +114,13 @@ impl World {
         world
     }
 
-    /// Changes one of the broker's keys.
+    /// Changes a broker setting.
     pub fn set_config(&mut self, name: &str, value: &str) {
         self.given.insert(name.to_owned(), value.to_owned());
         self.settings = GroupSettings::from(&ConfigLayers::new(self.given.clone()));
     }
 
-    /// Changes one of the keys of group `g`.
+    /// Changes a setting of group `g`.
     pub fn set_group_config(&mut self, name: &str, value: &str) {
         self.change_image(&[MetadataRecord::Config(ConfigRecord {
             resource_type: ConfigResourceType::Group.code(),
@@ -129,17 +130,17 @@ impl World {
         })]);
     }
 
-    /// As [`Self::call`], with the answer that belongs to the question.
+    /// Like [`Self::call`], but takes a typed request and returns its typed response.
     pub fn answer<A>(&mut self, question: Question<GroupCoordinator, A>) -> A {
         (question.answer)(self.call(question.command))
     }
 
-    /// What the wall's clock shows.
+    /// Returns the current wall-clock time.
     pub fn wall(&self) -> WallMs {
         WallMs(WALL_START.0 + self.clock_ms).plus_ms(self.now.0)
     }
 
-    /// Asks; the answer, if there is one yet, waits for [`Self::take_reply`].
+    /// Sends a command. Use [`Self::take_reply`] to get the reply once it is available.
     pub fn ask(&mut self, command: GroupCommand) -> ReplyKey {
         let key = ReplyKey(self.next_key);
         self.next_key += 1;
@@ -149,31 +150,33 @@ impl World {
         key
     }
 
-    /// Asks what is answered at once.
+    /// Sends a command that gets an immediate reply, and returns that reply.
     pub fn call(&mut self, command: GroupCommand) -> GroupReply {
         let key = self.ask(command);
-        self.take_reply(key).expect("answered at once")
+        self.take_reply(key).expect("the reply is immediate")
     }
 
-    /// The answer to `key`, once.
+    /// Removes and returns the reply for `key`.
     pub fn take_reply(&mut self, key: ReplyKey) -> Option<GroupReply> {
         self.replies.remove(&key)
     }
 
-    /// Whether nobody has answered `key`.
+    /// Returns whether `key` is still waiting for its reply.
     pub fn is_parked(&self, key: ReplyKey) -> bool {
         self.parked.contains(&key)
     }
 
-    /// Sets the wall's clock to so much more than is right. Not ahead where it was behind when the machine was loaded:
-    /// two wrong clocks cannot be told from time that passed.
+    /// Sets the wall clock's offset from the true time.
+    ///
+    /// A positive offset is ignored if the clock was already wrong when the coordinator was loaded, because
+    /// the difference between two wrong clocks is indistinguishable from elapsed time.
     pub fn set_clock(&mut self, ms: i64) {
         if ms <= 0 || self.loaded_clock_ms == 0 {
             self.clock_ms = ms;
         }
     }
 
-    /// Lets `ms` milliseconds pass; timers fire on the way.
+    /// Advances time by `ms` milliseconds, firing the timers that become due.
     pub fn advance(&mut self, ms: u64) {
         let until = self.now.plus_ms(ms);
         while let Some((timer, at)) = self.next_timer().filter(|(_, at)| *at <= until) {
@@ -184,21 +187,21 @@ impl World {
             let heard = self.transcript.len();
             self.turn(|machine, cx, out| machine.expire(cx, timer, out));
             if self.transcript.len() == heard + 1 {
-                // Nothing came of it.
+                // Omit timers that had no effect.
                 self.transcript.truncate(start);
             }
         }
         self.now = until;
     }
 
-    /// The timer that fires first.
+    /// Returns the timer that fires next.
     pub fn next_timer(&self) -> Option<(GroupTimer, MonoMs)> {
         let (timer, at) = self.timers.iter().min_by_key(|(_, at)| **at)?;
         Some((timer.clone(), *at))
     }
 
-    /// Ends the machine and loads a new one from the log's bytes. Gives those who waited: nobody answers them. The new
-    /// one takes what the clock shows then for the time.
+    /// Drops the coordinator and loads a new one from the log's bytes. The new coordinator takes the current
+    /// wall clock as the true time. Returns the pending requests, which will never get a reply.
     pub fn crash(&mut self) -> BTreeSet<ReplyKey> {
         writeln!(self.transcript, "! crash").unwrap();
         self.machine = GroupCoordinator::default();
@@ -212,12 +215,12 @@ impl World {
     fn load(&mut self) {
         for Entry { at, key, value } in &self.log {
             let decoded = GroupRecord::decode(Some(key.clone()), value.clone());
-            self.machine.apply(*at, &decoded.expect("written here").expect("a kind of ours"));
+            self.machine.apply(*at, &decoded.expect("the record decodes").expect("the record type is known"));
         }
         self.turn(|machine, cx, out| machine.loaded(cx, out));
     }
 
-    /// Cleans the log as the log cleaner does: of every key the last record stays, tombstones go.
+    /// Compacts the log like the log cleaner: keeps the last record for each key and removes tombstones.
     pub fn compact(&mut self) {
         let mut seen = BTreeSet::new();
         self.log.reverse();
@@ -225,17 +228,17 @@ impl World {
         self.log.reverse();
     }
 
-    /// Takes a record that somebody else wrote into the log.
+    /// Appends a record as if another coordinator had written it.
     pub fn append(&mut self, record: GroupRecord) {
         self.apply_and_keep(record, None);
     }
 
-    /// Everything since the last call.
+    /// Returns the transcript since the previous call.
     pub fn take_transcript(&mut self) -> String {
         shown::shorten_uuids(&std::mem::take(&mut self.transcript))
     }
 
-    /// Creates a topic, or more partitions for one that is there.
+    /// Creates a topic, or adds partitions to an existing one.
     pub fn create_topic(&mut self, name: &str, partition_count: i32) -> TopicId {
         let known = self.image.topic_by_name(name).map(|topic| (topic.id, topic.partitions.len()));
         let mut records = Vec::new();
@@ -268,7 +271,7 @@ impl World {
         self.change_image(&[MetadataRecord::RemoveTopic(RemoveTopicRecord { topic_id })]);
     }
 
-    /// Takes records into the image and lets the machine follow.
+    /// Applies records to the metadata image and notifies the coordinator.
     pub fn change_image(&mut self, records: &[MetadataRecord]) {
         let before = self.image.clone();
         records.iter().for_each(|record| self.image.apply(self.image.next_offset(), record));
@@ -277,7 +280,7 @@ impl World {
         self.turn(|machine, cx, out| machine.follow_image(cx, &delta, out));
     }
 
-    /// One call of the machine, and what a host does with its outcome.
+    /// Makes one call to the coordinator and handles its outcome as the host would.
     fn turn(
         &mut self,
         call: impl FnOnce(&mut GroupCoordinator, &Ctx<'_, GroupSettings>, &mut Outcome<GroupCoordinator>),
@@ -307,7 +310,7 @@ impl World {
             self.apply_and_keep(record, transaction);
         }
         for (key, reply) in out.replies {
-            assert!(self.parked.remove(&key), "#{} is answered twice, or was not asked", key.0);
+            assert!(self.parked.remove(&key), "#{} got a second reply or was never sent", key.0);
             writeln!(self.transcript, "< #{} {}", key.0, shown(self.is_quiet, &reply)).unwrap();
             self.replies.insert(key, reply);
         }
@@ -326,9 +329,9 @@ impl World {
     fn apply_and_keep(&mut self, record: GroupRecord, transaction: Option<ProducerId>) {
         let at = At { offset: self.take_offset(), transaction };
         writeln!(self.transcript, "  {}: {}", at.offset.0, shown(self.is_quiet, &record)).unwrap();
-        let (key, value) = record.encode().expect("a record that its version can say");
+        let (key, value) = record.encode().expect("the record can be encoded");
         let decoded = GroupRecord::decode(Some(key.clone()), value.clone()).unwrap();
-        assert_eq!(decoded.as_ref(), Some(&record), "read back");
+        assert_eq!(decoded.as_ref(), Some(&record), "the record must round-trip");
         self.machine.apply(at, &record);
         self.log.push(Entry { at, key, value });
     }
@@ -344,7 +347,7 @@ fn shown(is_quiet: bool, what: &impl std::fmt::Debug) -> String {
     if is_quiet { String::new() } else { shown::debug(what) }
 }
 
-/// A client by its id, on this machine.
+/// Returns a client on localhost with this client id.
 pub fn client(id: &str) -> Client {
     Client { id: id.to_owned().into(), host: "/127.0.0.1".into(), sight: None }
 }

@@ -1,4 +1,4 @@
-//! A log that takes no records: what a host does then.
+//! Simulates how the host handles an append that the log rejects.
 
 use klamm_coordinator::contract::{Coordinator, Ctx, Outcome};
 use klamm_coordinator::group::settings::GroupSettings;
@@ -7,7 +7,7 @@ use klamm_coordinator::record::Codec;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::records::BatchBuilder;
 
-/// The error for an outcome that is not written.
+/// Returns the error with which the log rejects the outcome's records, if it does.
 pub fn why(out: &Outcome<GroupCoordinator>, left: &mut u32, bytes_max: usize) -> Option<ErrorCode> {
     if out.records.is_empty() {
         return None;
@@ -18,13 +18,13 @@ pub fn why(out: &Outcome<GroupCoordinator>, left: &mut u32, bytes_max: usize) ->
     }
     let mut batch = BatchBuilder::new();
     for record in &out.records {
-        let (key, value) = record.encode().expect("a record that its version can say");
+        let (key, value) = record.encode().expect("the record can be encoded");
         batch.push(0, Some(&key), value.as_deref(), &[]);
     }
     (!out.is_divisible && batch.build().len() > bytes_max).then_some(ErrorCode::UnknownServerError)
 }
 
-/// Takes the records back, and lets the machine set right the rest.
+/// Discards the records, turns the replies into errors, and lets the coordinator repair its soft state.
 pub fn refuse(
     machine: &mut GroupCoordinator,
     cx: &Ctx<'_, GroupSettings>,
@@ -36,17 +36,19 @@ pub fn refuse(
     out.effects.clear();
     out.replies.iter_mut().for_each(|(_, reply)| *reply = failed(reply, error.code()));
     machine.refused(cx, &records, out);
-    assert!(out.records.is_empty(), "a machine that was refused writes nothing");
+    assert!(out.records.is_empty(), "a coordinator must not write after a rejected append");
 }
 
-/// As the broker's handlers tell it.
+/// Converts `reply` to the error response that the broker's handlers would send.
 fn failed(reply: &GroupReply, error_code: i16) -> GroupReply {
     match reply.clone() {
-        GroupReply::JoinGroup(_) => GroupReply::JoinGroup(Of { error_code }.into()),
-        GroupReply::SyncGroup(_) => GroupReply::SyncGroup(Of { error_code }.into()),
-        GroupReply::Heartbeat(_) => GroupReply::Heartbeat(Of { error_code }.into()),
-        GroupReply::LeaveGroup(_) => GroupReply::LeaveGroup(Of { error_code }.into()),
-        GroupReply::ConsumerGroupHeartbeat(_) => GroupReply::ConsumerGroupHeartbeat(Of { error_code }.into()),
+        GroupReply::JoinGroup(_) => GroupReply::JoinGroup(ErrorOnly { error_code }.into()),
+        GroupReply::SyncGroup(_) => GroupReply::SyncGroup(ErrorOnly { error_code }.into()),
+        GroupReply::Heartbeat(_) => GroupReply::Heartbeat(ErrorOnly { error_code }.into()),
+        GroupReply::LeaveGroup(_) => GroupReply::LeaveGroup(ErrorOnly { error_code }.into()),
+        GroupReply::ConsumerGroupHeartbeat(_) => {
+            GroupReply::ConsumerGroupHeartbeat(ErrorOnly { error_code }.into())
+        }
         GroupReply::OffsetCommit(mut response) => {
             let partitions = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             partitions.for_each(|partition| partition.error_code = error_code);
@@ -58,29 +60,34 @@ fn failed(reply: &GroupReply, error_code: i16) -> GroupReply {
                 ..result
             })
         }
-        GroupReply::ShareGroupHeartbeat(_) => GroupReply::ShareGroupHeartbeat(Of { error_code }.into()),
-        GroupReply::AlterShareGroupOffsets(_) => GroupReply::AlterShareGroupOffsets(Of { error_code }.into()),
+        GroupReply::ShareGroupHeartbeat(_) => {
+            GroupReply::ShareGroupHeartbeat(ErrorOnly { error_code }.into())
+        }
+        GroupReply::AlterShareGroupOffsets(_) => {
+            GroupReply::AlterShareGroupOffsets(ErrorOnly { error_code }.into())
+        }
         GroupReply::DeleteShareGroupOffsets(_) => {
-            GroupReply::DeleteShareGroupOffsets(Of { error_code }.into())
+            GroupReply::DeleteShareGroupOffsets(ErrorOnly { error_code }.into())
         }
         GroupReply::ShareStateChanged => GroupReply::ShareStateChanged,
         GroupReply::StreamsGroupHeartbeat(mut answer) => {
-            (answer.response, answer.missing_topics) = (Of { error_code }.into(), Vec::new());
+            answer.response = ErrorOnly { error_code }.into();
+            answer.missing_topics = Vec::new();
             GroupReply::StreamsGroupHeartbeat(answer)
         }
-        other => panic!("{other:?} writes nothing"),
+        other => panic!("{other:?} should not have written records"),
     }
 }
 
-/// Responses that say nothing but an error.
-struct Of {
+/// Converts into a response that contains only an error code.
+struct ErrorOnly {
     error_code: i16,
 }
 
 macro_rules! only_an_error {
     ($($module:ident::$response:ident),*) => {$(
-        impl From<Of> for klamm_protocol::messages::$module::$response {
-            fn from(Of { error_code }: Of) -> Self {
+        impl From<ErrorOnly> for klamm_protocol::messages::$module::$response {
+            fn from(ErrorOnly { error_code }: ErrorOnly) -> Self {
                 Self { error_code, ..Default::default() }
             }
         }

@@ -1,10 +1,10 @@
-//! What commands, records and replies look like in a transcript: only what is not at its default.
+//! Formats commands, records and replies for a transcript, omitting the fields that have default values.
 
 use std::fmt::Debug;
 
 use klamm_protocol::error_code::ErrorCode;
 
-/// Values that a field has when nobody says anything.
+/// The default values of fields.
 const NOTHING: &[&str] = &[
     "None",
     "\"\"",
@@ -22,15 +22,15 @@ const NOTHING: &[&str] = &[
     "committed_leader_epoch: -1",
 ];
 const ERROR: &str = "error_code: ";
-/// What the world's random bits begin with in a UUID of version 4.
+/// The prefix of a version 4 UUID that is built from the world's random bits.
 const UUID_START: &str = "00000000-0000-4000-8000-";
 
-/// `{:?}`, without fields that say nothing, and with the names of errors.
+/// Returns the `Debug` output without default fields, and with error codes replaced by their names.
 pub fn debug(value: &impl Debug) -> String {
     name_errors(&without_nothing(&format!("{value:?}")))
 }
 
-/// `c-00000000-0000-4000-8000-00000000000a` as `c-~a`.
+/// Shortens UUIDs, so that `c-00000000-0000-4000-8000-00000000000a` becomes `c-~a`.
 pub fn shorten_uuids(text: &str) -> String {
     let mut parts = text.split(UUID_START);
     let mut short = parts.next().unwrap_or_default().to_owned();
@@ -43,7 +43,7 @@ pub fn shorten_uuids(text: &str) -> String {
     short
 }
 
-/// Leaves out each `, field: nothing` and `field: nothing, `.
+/// Removes each `, field: default` and `field: default, `.
 fn without_nothing(text: &str) -> String {
     let mut kept = String::new();
     let mut rest = text;
