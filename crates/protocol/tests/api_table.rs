@@ -1,10 +1,10 @@
-//! The table of APIs, against what Kafka 4.3.1 says of itself.
+//! Compares the API table with what Kafka 4.3.1 reports.
 
 use klamm_protocol::api_key::ApiKey;
 
 #[test]
-fn keys_are_kafkas() {
-    // 4 to 7 left with ZooKeeper.
+fn api_keys_match_kafka() {
+    // Keys 4 to 7 were removed together with ZooKeeper.
     let keys: Vec<i16> = (0..=3).chain(8..=92).collect();
     assert_eq!(ApiKey::ALL.iter().map(|api| api.code()).collect::<Vec<_>>(), keys);
     for api in ApiKey::ALL {
@@ -15,7 +15,7 @@ fn keys_are_kafkas() {
 }
 
 #[test]
-fn served_and_advertised_versions_differ_for_produce_alone() {
+fn served_and_advertised_versions_differ_only_for_produce() {
     for api in ApiKey::ALL {
         if *api == ApiKey::Produce {
             assert_eq!((api.versions(), api.advertised_versions()), (3..=13, 0..=13));

@@ -1,6 +1,7 @@
-//! The protocol's tables and batches beside what Kafka has.
+//! Compares the protocol's API table and record batches with Kafka's.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this directory are modules of this one executable, so it is linked only once and its tests
+//! run in parallel.
 
 mod api_table;
 mod java_records;

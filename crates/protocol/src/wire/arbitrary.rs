@@ -1,34 +1,34 @@
-//! A source that makes values up: every structure that can be read can be invented.
+//! A source of random values, which can generate any structure that can be read.
 //!
-//! For tests and fuzzing only. What it yields is valid in the version asked for, and
-//! the same seed yields the same message.
+//! It is for tests and fuzzing only. A generated message is valid in the requested version, and the same seed
+//! always yields the same message.
 
 use bytes::Bytes;
 
 use super::{DecodeError, Message, Source, Value, WireStr};
 use crate::ids::Uuid;
 
-/// Values from a seed. Small by design: arrays and strings of a few elements.
+/// Generates values from a seed. Arrays and strings are deliberately kept to a few elements.
 #[derive(Debug, Clone)]
 pub struct Arbitrary {
     state: u64,
-    /// Halves with each level of arrays, so that deep messages stay small.
+    /// The maximum array length. It halves with each level of nesting, so that deep messages stay small.
     elements_max: u64,
 }
 
-/// A message that is valid in `version`.
+/// Generates a message that is valid in `version`.
 ///
 /// # Panics
-/// Never: inventing cannot fail.
+/// Panics if `M` does not have that version. Generation itself cannot fail.
 #[must_use]
 pub fn arbitrary<M: Message>(seed: u64, version: i16) -> M {
     assert!(M::VERSIONS.contains(&version));
     let mut source = Arbitrary { state: seed, elements_max: 4 };
-    M::read(&mut source, version).expect("an invented value is valid")
+    M::read(&mut source, version).expect("generated values are always valid")
 }
 
 impl Arbitrary {
-    /// SplitMix64.
+    /// Returns the next output of the SplitMix64 generator.
     fn next(&mut self) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.state;
@@ -45,7 +45,7 @@ impl Arbitrary {
         self.next() % end.max(1)
     }
 
-    /// Borders, small numbers (they are where defaults lie) and anything.
+    /// Returns a boundary value, a small number (most defaults are small) or a fully random number.
     fn number(&mut self) -> u64 {
         match self.below(6) {
             0 => 0,
@@ -103,7 +103,7 @@ impl Source for Arbitrary {
     }
 
     fn string(&mut self, _flexible: bool) -> Result<WireStr, DecodeError> {
-        // Now and then long enough for a length of two varint bytes.
+        // Occasionally, the string is long enough that its length needs a two-byte varint.
         let length = if self.one_in(16) { 130 } else { self.below(9) };
         let letters = ['a', 'Z', '0', '-', '.', 'ö', '語', '🦀'];
         let text: String = (0..length).map(|_| letters[self.below(8) as usize]).collect();
@@ -118,7 +118,7 @@ impl Source for Arbitrary {
     }
 
     fn bytes(&mut self, _flexible: bool) -> Result<Bytes, DecodeError> {
-        // Now and then long enough to go beside the buffer.
+        // Occasionally, the bytes are long enough to be sent as a separate part.
         let length = if self.one_in(16) { 1500 } else { self.below(40) };
         Ok((0..length).map(|_| self.next() as u8).collect())
     }
@@ -151,7 +151,7 @@ impl Source for Arbitrary {
         &mut self,
         mut field: impl FnMut(&mut Self, u32) -> Result<bool, DecodeError>,
     ) -> Result<(), DecodeError> {
-        // No structure has more tags than that; the ones it does not know answer no.
+        // No structure has more than 32 tags, and `field` returns false for the tags that it does not know.
         for tag in 0..32 {
             if self.one_in(2) {
                 field(self, tag)?;

@@ -1,80 +1,84 @@
-//! Bytes from outside become values, or a typed error.
+//! Decodes untrusted bytes into values, or returns a typed error.
 //!
-//! **Invariants:** never a panic; memory grows by at most the budget given to
-//! [`Decoder::new`] plus the slices' own headers; a slice shares the frame.
+//! **Invariants:**
+//! - Decoding never panics.
+//! - Memory grows by at most the budget given to [`Decoder::new`], plus the headers of the slices.
+//! - Decoded slices share the frame's buffer.
 
 use bytes::Bytes;
 
 use super::{Message, Source, Value, WireStr};
 use crate::ids::Uuid;
 
-/// Why bytes are not the message they should be.
+/// An error from decoding a message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// More bytes were promised than there are.
-    #[error("{wanted_bytes} bytes are needed, {left_bytes} are left")]
+    /// The input ends before the next value does.
+    #[error("the input is truncated: {wanted_bytes} bytes are needed, but only {left_bytes} are left")]
     Truncated {
-        /// What the next value needs.
+        /// The size of the next value.
         wanted_bytes: usize,
-        /// What is there.
+        /// The number of unread bytes.
         left_bytes: usize,
     },
-    /// More than 32 bits.
+    /// A varint has more than 32 bits.
     #[error("a varint has more than 32 bits")]
     InvalidVarint,
-    /// Negative, and not the -1 of null.
-    #[error("{0} is not a length")]
+    /// A length is negative and is not -1, which means null.
+    #[error("invalid length {0}")]
     InvalidLength(i32),
-    /// Kafka's strings end at 32767 bytes.
-    #[error("a string of {0} bytes")]
+    /// A string exceeds Kafka's limit of 32767 bytes.
+    #[error("a string of {0} bytes exceeds the limit of 32767")]
     StringTooLong(usize),
-    /// The array's elements cannot fit into what is left.
-    #[error("an array of {count} elements does not fit into {left_bytes} bytes")]
+    /// An array's elements cannot fit in the remaining bytes.
+    #[error("an array of {count} elements cannot fit in the remaining {left_bytes} bytes")]
     ArrayTooLong {
-        /// As the wire says.
+        /// The element count that the message declares.
         count: usize,
-        /// What is there.
+        /// The number of unread bytes.
         left_bytes: usize,
     },
-    /// The message would expand to more memory than it is worth.
-    #[error("decoding needs {wanted_bytes} more bytes of memory, {left_bytes} are left of the budget")]
+    /// The decoded message would need more memory than the budget allows.
+    #[error(
+        "decoding needs {wanted_bytes} more bytes of memory, but only {left_bytes} are left in the budget"
+    )]
     BudgetExceeded {
-        /// For the array at hand.
+        /// The memory needed for the current array.
         wanted_bytes: usize,
-        /// Of the budget.
+        /// The remaining budget.
         left_bytes: usize,
     },
-    /// A string that is none.
-    #[error("a string is not UTF-8")]
+    /// A string is not valid UTF-8.
+    #[error("a string is not valid UTF-8")]
     InvalidUtf8,
-    /// Null where this version does not have it.
-    #[error("null is not allowed here")]
+    /// A field is null, but it is not nullable in this version.
+    #[error("a non-nullable field is null")]
     NullNotAllowed,
-    /// A tag that does not rise above the one before.
-    #[error("tag {0} comes twice or out of order")]
+    /// A tag is not greater than the previous tag.
+    #[error("tag {0} is duplicated or out of order")]
     DuplicateTag(u32),
-    /// A known tagged field that does not fill its size.
-    #[error("tagged field {tag} leaves {left_bytes} bytes of its size unread")]
+    /// The value of a known tagged field is shorter than its declared size.
+    #[error("tagged field {tag} is {left_bytes} bytes shorter than its declared size")]
     TagSizeMismatch {
-        /// Which.
+        /// The field's tag.
         tag: u32,
-        /// How many.
+        /// The number of bytes left unread.
         left_bytes: usize,
     },
-    /// Bytes behind the end of the message.
-    #[error("{0} bytes are left behind the message")]
+    /// There are bytes after the end of the message.
+    #[error("{0} trailing bytes after the message")]
     TrailingBytes(usize),
-    /// The schema does not know this version.
+    /// The schema does not define this version.
     #[error("{message} has no version {version}")]
     UnsupportedVersion {
-        /// Kafka's name.
+        /// Kafka's name for the message.
         message: &'static str,
-        /// As asked for.
+        /// The requested version.
         version: i16,
     },
 }
 
-/// Reads from one frame, front to back.
+/// Reads values sequentially from one frame.
 #[derive(Debug, Clone)]
 pub struct Decoder {
     frame: Bytes,
@@ -84,38 +88,41 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Decoding may build up to `budget_bytes` of structures out of `frame`; slices of it are free.
+    /// Creates a decoder that may allocate up to `budget_bytes` for the structures decoded from `frame`.
+    /// Slices of the frame do not count against the budget.
     #[must_use]
     pub fn new(frame: Bytes, budget_bytes: usize) -> Self {
         let end = frame.len();
         Self { frame, position: 0, end, budget_bytes }
     }
 
-    /// What has not been read yet.
+    /// Returns the number of unread bytes.
     #[must_use]
     pub fn left_bytes(&self) -> usize {
         self.end - self.position
     }
 
-    /// What is left of the budget.
+    /// Returns the remaining memory budget.
     #[must_use]
     pub fn budget_left_bytes(&self) -> usize {
         self.budget_bytes
     }
 
-    /// The bytes that have not been read yet.
+    /// Returns the unread bytes.
     pub(crate) fn rest(&self) -> &[u8] {
         &self.frame[self.position..self.end]
     }
 
-    /// All of it.
+    /// Consumes and returns all unread bytes.
     pub fn take_rest(&mut self) -> Bytes {
         let start = std::mem::replace(&mut self.position, self.end);
         self.frame.slice(start..self.end)
     }
 
+    /// Checks that the whole frame has been read.
+    ///
     /// # Errors
-    /// [`DecodeError::TrailingBytes`] unless everything has been read.
+    /// Returns [`DecodeError::TrailingBytes`] if any bytes are left.
     pub fn finish(&self) -> Result<(), DecodeError> {
         match self.left_bytes() {
             0 => Ok(()),
@@ -123,8 +130,10 @@ impl Decoder {
         }
     }
 
+    /// Checks that the schema of `M` defines `version`.
+    ///
     /// # Errors
-    /// [`DecodeError::UnsupportedVersion`] unless `M` has that version.
+    /// Returns [`DecodeError::UnsupportedVersion`] if it does not.
     pub fn check_version<M: Message>(&self, version: i16) -> Result<(), DecodeError> {
         if M::VERSIONS.contains(&version) {
             return Ok(());
@@ -132,10 +141,10 @@ impl Decoder {
         Err(DecodeError::UnsupportedVersion { message: M::NAME, version })
     }
 
-    /// An unsigned varint of at most 32 bits. Padded ones pass, as in Kafka.
+    /// Reads an unsigned varint of at most 32 bits. Padded varints are accepted, as in Kafka.
     ///
     /// # Errors
-    /// Truncated, or bits beyond the 32nd.
+    /// Returns an error if the varint is truncated or has more than 32 bits.
     #[inline]
     pub fn uvarint(&mut self) -> Result<u32, DecodeError> {
         let first = self.fixed::<1>()?[0];
@@ -159,7 +168,7 @@ impl Decoder {
 
     #[inline]
     fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        // `get` cannot panic, so the callers need no code to unwind from here.
+        // `get` cannot panic, so callers need no unwinding code for this call.
         match self.frame.get(self.position..self.end).and_then(<[u8]>::first_chunk::<N>) {
             Some(bytes) => {
                 self.position += N;
@@ -187,7 +196,8 @@ impl Decoder {
         DecodeError::Truncated { wanted_bytes, left_bytes: self.left_bytes() }
     }
 
-    /// A length of four bytes, or a varint that is one more; `None` is null.
+    /// Reads a length, which is four bytes or, in flexible versions, a varint of the length plus one. Returns
+    /// `None` for null.
     #[inline]
     fn length(&mut self, flexible: bool) -> Result<Option<usize>, DecodeError> {
         if flexible {
@@ -196,7 +206,7 @@ impl Decoder {
         checked_length(self.i32()?)
     }
 
-    /// Reads an array's count and charges its memory to the budget; `None` is null.
+    /// Reads an array's element count and charges its memory to the budget. Returns `None` for null.
     #[inline(never)]
     fn array_count(
         &mut self,
@@ -277,7 +287,8 @@ impl Source for Decoder {
         Ok(Uuid::from_bytes(self.fixed()?))
     }
 
-    // The readers of variable length are large, and hundreds of messages use them: each is compiled once.
+    // The readers for variable-length values are large and are used by hundreds of messages, so each is
+    // compiled only once.
     #[inline(never)]
     fn nullable_string(&mut self, flexible: bool) -> Result<Option<WireStr>, DecodeError> {
         let length = if flexible { self.length(true)? } else { checked_length(i32::from(self.i16()?))? };
@@ -317,10 +328,10 @@ impl Source for Decoder {
         let Some(bytes) = self.frame[self.position..self.end].get(..size) else {
             return Err(self.truncated(size));
         };
-        let (all, _) = bytes.as_chunks::<4>();
-        let all = all.iter().map(|bytes| i32::from_be_bytes(*bytes)).collect();
+        let (chunks, _) = bytes.as_chunks::<4>();
+        let values = chunks.iter().map(|bytes| i32::from_be_bytes(*bytes)).collect();
         self.position += size;
-        Ok(all)
+        Ok(values)
     }
 
     #[inline(never)]

@@ -1,29 +1,29 @@
-//! Values become bytes: one buffer of exact size, records beside it.
+//! Encodes values into one buffer of exactly the right size. Large records are kept as separate parts.
 
 use bytes::Bytes;
 
 use super::sizer::Sizer;
 use super::{EncodeError, MessageSize, Records, Sink, Value};
 
-/// Records up to here are copied into the buffer: cheaper than one more part in a writev.
+/// Records up to this size are copied into the buffer, which is cheaper than one more part in a `writev`.
 pub const INLINE_RECORDS_BYTES_MAX: usize = 1024;
 
-/// A stretch of a response.
+/// A contiguous part of an encoded response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// In memory.
+    /// Bytes in memory.
     Bytes(Bytes),
-    /// To be sent from where [`Records::External`] said.
+    /// Bytes that the sender reads from the location identified by a [`Records::External`].
     External {
-        /// How many bytes.
+        /// The number of bytes.
         len_bytes: u32,
-        /// As in the records.
+        /// The tag of the [`Records::External`] value.
         tag: u32,
     },
 }
 
 impl Part {
-    /// How many bytes go to the wire.
+    /// Returns the number of bytes that the part takes on the wire.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         match self {
@@ -40,27 +40,27 @@ pub(super) fn goes_beside(records: &Records) -> bool {
     }
 }
 
-/// What responses of all APIs have in common, noted while one is written.
+/// The fields that responses of all APIs have in common, collected while a response is encoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// The first that is not 0, of the whole or of any part.
+    /// The first non-zero error code, at the top level or in any nested structure.
     pub error_code: i16,
-    /// How long the client is to wait (KIP-219).
+    /// The time for which the client should back off (KIP-219).
     pub throttle_time_ms: i32,
 }
 
-/// The sink that writes.
+/// The sink that writes bytes.
 #[derive(Debug)]
 pub struct Encoder {
     buffer: Vec<u8>,
-    /// Where in the buffer a part goes between.
+    /// The separate parts, each with the buffer position at which it is inserted.
     beside: Vec<(usize, Part)>,
     splits: bool,
     pub(super) outcome: Outcome,
 }
 
 impl Encoder {
-    /// Large records become parts of their own; see [`Encoder::into_parts`].
+    /// Creates an encoder that keeps large records as separate parts. See [`Encoder::into_parts`].
     #[must_use]
     pub fn with_parts(header_bytes: usize, size: MessageSize) -> Self {
         let buffer = Vec::with_capacity(header_bytes + size.inline_bytes);
@@ -72,10 +72,10 @@ impl Encoder {
         }
     }
 
-    /// Everything goes into one buffer; see [`Encoder::into_bytes`].
+    /// Creates an encoder that writes everything into one buffer. See [`Encoder::into_bytes`].
     ///
     /// # Errors
-    /// [`EncodeError::ExternalRecords`] when some bytes are not in memory.
+    /// Returns [`EncodeError::ExternalRecords`] if some of the records are not in memory.
     pub fn in_one_buffer(header_bytes: usize, size: MessageSize) -> Result<Self, EncodeError> {
         if size.has_external {
             return Err(EncodeError::ExternalRecords);
@@ -84,7 +84,7 @@ impl Encoder {
         Ok(Self { buffer, beside: Vec::new(), splits: false, outcome: Outcome::default() })
     }
 
-    /// What was written, in order, none of it empty.
+    /// Returns the encoded parts in order. No part is empty.
     #[must_use]
     pub fn into_parts(self) -> Vec<Part> {
         let buffer = Bytes::from(self.buffer);
@@ -103,13 +103,13 @@ impl Encoder {
         parts
     }
 
-    /// What was written.
+    /// Returns the encoded bytes.
     ///
     /// # Panics
-    /// When the encoder was made for parts and has some.
+    /// Panics if the encoder was created with [`Encoder::with_parts`] and holds separate parts.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
-        assert!(self.beside.is_empty(), "an encoder for one buffer");
+        assert!(self.beside.is_empty(), "`into_bytes` requires an encoder without separate parts");
         Bytes::from(self.buffer)
     }
 }
@@ -157,7 +157,7 @@ impl Sink for Encoder {
     #[inline(never)]
     fn records_content(&mut self, records: &Records) {
         if !(self.splits && goes_beside(records)) {
-            // External ones are of zero bytes here, or `in_one_buffer` had refused them.
+            // External records are empty here, because `in_one_buffer` would have rejected them otherwise.
             self.buffer.extend_from_slice(records.as_inline().map_or(&[], |bytes| bytes));
             return;
         }

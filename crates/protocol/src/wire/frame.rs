@@ -1,4 +1,4 @@
-//! Headers and whole frames: four bytes of length, a header, a body.
+//! Headers and complete frames. A frame is a four-byte length, a header and a body.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -8,31 +8,37 @@ use super::{
 };
 use crate::api_key::ApiKey;
 
-/// What every request begins with. Version 1, or 2 with tagged fields; the API's version decides.
+/// The header that starts every request. The API version decides whether it is header version 1, or version 2
+/// with tagged fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RequestHeader {
     /// See [`ApiKey::from_code`].
     pub api_key: i16,
-    /// Of the body.
+    /// The version of the request body.
     pub api_version: i16,
-    /// Comes back in the response.
+    /// The id that the response echoes.
     pub correlation_id: i32,
-    /// What the client calls itself.
+    /// The name that the client gives itself.
     pub client_id: Option<WireStr>,
 }
 
 impl RequestHeader {
-    /// Reads a header and leaves `d` at the body. When the key or the version is unknown, where
-    /// the body begins is unknown as well, but the first eight bytes are the same for ever:
-    /// key, version and correlation id come back, so that the caller can answer or close.
+    /// Reads a header and leaves `d` at the start of the body.
+    ///
+    /// If the API key or version is unknown, the start of the body is also unknown. The first eight bytes
+    /// have the same layout in every version, however, so this still returns the key, version and correlation
+    /// id. The caller can then respond or close the connection.
     ///
     /// # Errors
-    /// Fewer than eight bytes, or a broken header of a known key and version.
+    /// Returns an error if there are fewer than eight bytes, or if the header of a known key and version is
+    /// malformed.
     pub fn decode(d: &mut Decoder) -> Result<Self, DecodeError> {
-        let (api_key, api_version, correlation_id) = (d.i16()?, d.i16()?, d.i32()?);
+        let api_key = d.i16()?;
+        let api_version = d.i16()?;
+        let correlation_id = d.i32()?;
         let known = ApiKey::from_code(api_key).filter(|key| key.versions().contains(&api_version));
         let Some(key) = known else {
-            // Every header so far had its client id here, never with a compact length.
+            // Every header version so far has the client id here, and never with a compact length.
             let client_id = d.nullable_string(false).unwrap_or(None);
             return Ok(Self { api_key, api_version, correlation_id, client_id });
         };
@@ -44,19 +50,20 @@ impl RequestHeader {
     }
 }
 
-/// Reads the body that follows a header. Bytes behind it are ignored, as Kafka does and librdkafka needs: its
-/// Metadata request for all topics leaves the room of a four-byte count behind in flexible versions.
+/// Reads the body that follows a header. Trailing bytes are ignored, as in Kafka. librdkafka depends on this:
+/// in flexible versions, its Metadata request for all topics still takes up the space of a four-byte count.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// Returns a [`DecodeError`] if the body is malformed.
 pub fn decode_request_body<R: Request>(d: &mut Decoder, version: i16) -> Result<R, DecodeError> {
     R::decode(d, version)
 }
 
-/// A whole frame with its length. Records above [`super::INLINE_RECORDS_BYTES_MAX`] are parts of their own.
+/// Encodes a complete response frame, including its length. Records larger than
+/// [`super::INLINE_RECORDS_BYTES_MAX`] become separate parts.
 ///
 /// # Errors
-/// When `version` cannot carry `body`.
+/// Returns an error if `version` cannot represent `body`.
 pub fn encode_response<M: Message>(
     body: &M,
     api: ApiKey,
@@ -67,19 +74,21 @@ pub fn encode_response<M: Message>(
     encode_limited_response(body, api, version, correlation_id, limits).map(|(parts, _)| parts)
 }
 
-/// What a server imposes on a response.
+/// The limits that a server imposes on a response.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseLimits {
     /// The response reports at least this throttle time.
     pub throttle_time_ms: i32,
-    /// The largest buffer that may be allocated for it. Records that travel beside the buffer do not count.
+    /// The largest buffer that may be allocated for the response. Records that are sent as separate parts do
+    /// not count.
     pub inline_bytes_max: usize,
 }
 
-/// As [`encode_response`], within `limits`; also gives what the response says.
+/// Like [`encode_response`], but applies `limits` and also returns the response's [`Outcome`].
 ///
 /// # Errors
-/// When `version` cannot carry `body`; [`EncodeError::FrameTooLarge`] before anything is allocated for one that is too large.
+/// Returns an error if `version` cannot represent `body`. If the response is too large, returns
+/// [`EncodeError::FrameTooLarge`] before allocating anything.
 pub fn encode_limited_response<M: Message>(
     body: &M,
     api: ApiKey,
@@ -105,10 +114,10 @@ pub fn encode_limited_response<M: Message>(
     Ok((e.into_parts(), outcome))
 }
 
-/// A whole frame with its length, in one piece.
+/// Encodes a complete request frame, including its length, into one buffer.
 ///
 /// # Errors
-/// When `version` cannot carry `body`, or its records are not in memory.
+/// Returns an error if `version` cannot represent `body`, or if its records are not in memory.
 pub fn encode_request<R: Request>(
     body: &R,
     version: i16,
@@ -119,10 +128,11 @@ pub fn encode_request<R: Request>(
     Ok(write_request(body, version, correlation_id, client_id.as_ref(), Encoder::in_one_buffer)?.into_bytes())
 }
 
-/// A whole frame with its length. Records above [`super::INLINE_RECORDS_BYTES_MAX`] are parts of their own, not copies.
+/// Encodes a complete request frame, including its length. Records larger than
+/// [`super::INLINE_RECORDS_BYTES_MAX`] become separate parts and are not copied.
 ///
 /// # Errors
-/// When `version` cannot carry `body`.
+/// Returns an error if `version` cannot represent `body`.
 pub fn encode_request_parts<R: Request>(
     body: &R,
     version: i16,
@@ -156,7 +166,8 @@ fn write_request<R: Request>(
     Ok(e)
 }
 
-/// A request as it came, without the length: what an Envelope carries. Tagged fields of the header are left out.
+/// Reassembles a received request without its length prefix, which is the form that an Envelope request
+/// carries. The header's tagged fields are omitted.
 #[must_use]
 pub fn embedded_request(header: &RequestHeader, body: &Bytes) -> Bytes {
     let client_id = header.client_id.as_deref();
@@ -166,7 +177,7 @@ pub fn embedded_request(header: &RequestHeader, body: &Bytes) -> Bytes {
     request.put_i16(header.api_key);
     request.put_i16(header.api_version);
     request.put_i32(header.correlation_id);
-    // It came with a length of two bytes.
+    // The cast is safe because the client id was decoded from a two-byte length.
     request.put_i16(client_id.map_or(-1, |text| text.len() as i16));
     request.put_slice(client_id.unwrap_or_default().as_bytes());
     if is_tagged {
@@ -176,10 +187,10 @@ pub fn embedded_request(header: &RequestHeader, body: &Bytes) -> Bytes {
     request.freeze()
 }
 
-/// Reads a response's frame (without its length): the correlation id and the body.
+/// Decodes a response frame that has no length prefix. Returns the correlation id and the body.
 ///
 /// # Errors
-/// [`DecodeError`], also for bytes behind the body.
+/// Returns a [`DecodeError`] if the frame is malformed or has trailing bytes.
 pub fn decode_response<M: Message>(frame: Bytes, api: ApiKey, version: i16) -> Result<(i32, M), DecodeError> {
     let mut d = trusted_decoder(frame);
     let correlation_id = d.i32()?;
@@ -191,20 +202,20 @@ pub fn decode_response<M: Message>(frame: Bytes, api: ApiKey, version: i16) -> R
     Ok((correlation_id, body))
 }
 
-/// The bytes of one message alone.
+/// Encodes one message without a length or header.
 ///
 /// # Errors
-/// When `version` cannot carry it.
+/// Returns an error if `version` cannot represent the message.
 pub fn encode_data<M: Message>(message: &M, version: i16) -> Result<Bytes, EncodeError> {
     let mut e = Encoder::in_one_buffer(0, message.size(version)?)?;
     message.encode(&mut e, version);
     Ok(e.into_bytes())
 }
 
-/// Reads one message that fills `bytes`.
+/// Decodes one message that takes up all of `bytes`.
 ///
 /// # Errors
-/// [`DecodeError`], also for bytes behind it.
+/// Returns a [`DecodeError`] if the message is malformed or has trailing bytes.
 pub fn decode_data<M: Message>(bytes: Bytes, version: i16) -> Result<M, DecodeError> {
     let mut d = trusted_decoder(bytes);
     let message = M::decode(&mut d, version)?;
@@ -212,10 +223,10 @@ pub fn decode_data<M: Message>(bytes: Bytes, version: i16) -> Result<M, DecodeEr
     Ok(message)
 }
 
-/// A message behind the two bytes of its version: group records, consumer protocol.
+/// Encodes a message prefixed by its two-byte version, as used in group records and the consumer protocol.
 ///
 /// # Errors
-/// When `version` cannot carry it.
+/// Returns an error if `version` cannot represent the message.
 pub fn encode_versioned<M: Message>(message: &M, version: i16) -> Result<Bytes, EncodeError> {
     let mut e = Encoder::in_one_buffer(2, message.size(version)?)?;
     e.i16(version);
@@ -223,10 +234,10 @@ pub fn encode_versioned<M: Message>(message: &M, version: i16) -> Result<Bytes, 
     Ok(e.into_bytes())
 }
 
-/// Reads the version, then the message that fills the rest.
+/// Decodes a two-byte version and then a message that takes up the rest of `bytes`.
 ///
 /// # Errors
-/// [`DecodeError`], also for bytes behind it.
+/// Returns a [`DecodeError`] if the message is malformed or has trailing bytes.
 pub fn decode_versioned<M: Message>(bytes: Bytes) -> Result<(i16, M), DecodeError> {
     let mut d = trusted_decoder(bytes);
     let version = d.i16()?;
@@ -235,9 +246,10 @@ pub fn decode_versioned<M: Message>(bytes: Bytes) -> Result<(i16, M), DecodeErro
     Ok((version, message))
 }
 
-/// For bytes of a peer or of our own disk: a budget that every honest message of this size meets.
+/// Creates a decoder for bytes from a peer or from the local disk. Its budget is enough for any legitimate
+/// message of this size.
 fn trusted_decoder(bytes: Bytes) -> Decoder {
-    const EXPANSION_MAX: usize = 64; // an empty string is one byte on the wire, a WireStr has 32
+    const EXPANSION_MAX: usize = 64; // An empty string is 1 byte on the wire, and a `WireStr` is 32.
     let budget_bytes = bytes.len().saturating_mul(EXPANSION_MAX).saturating_add(4096);
     Decoder::new(bytes, budget_bytes)
 }

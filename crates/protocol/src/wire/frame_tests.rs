@@ -1,4 +1,4 @@
-//! Frames, headers and limits, by bytes that one can read.
+//! Tests of frames, headers and limits that use explicit byte strings.
 
 use bytes::Bytes;
 
@@ -39,7 +39,7 @@ fn a_request_has_its_length_and_the_header_of_its_version() {
 }
 
 #[test]
-fn an_embedded_request_is_what_came_without_its_length() {
+fn an_embedded_request_is_the_received_frame_without_its_length() {
     for frame in [
         encode_request(&SaslHandshakeRequest { mechanism: "PLAIN".into() }, 1, 7, Some("me")).unwrap(),
         encode_request(&ApiVersionsRequest::default(), 3, 1, None).unwrap(),
@@ -50,9 +50,10 @@ fn an_embedded_request_is_what_came_without_its_length() {
     }
 }
 
-/// What librdkafka 2.12 sends to learn of all topics: a four-byte zero where one byte says null.
+/// This is how librdkafka 2.12 requests metadata for all topics. It writes four zero bytes where null takes
+/// only one.
 #[test]
-fn bytes_behind_a_request_are_ignored() {
+fn trailing_bytes_after_a_request_are_ignored() {
     let frame = b"\0\0\0\x12\0\x03\0\x0d\0\0\0\x02\xff\xff\0\0\0\0\0\0\0\0";
     let (header, mut d) = header(Bytes::from_static(frame));
     assert_eq!((header.api_key, header.api_version), (3, 13));
@@ -62,7 +63,7 @@ fn bytes_behind_a_request_are_ignored() {
 }
 
 #[test]
-fn a_flexible_header_keeps_the_plain_client_id_and_has_tags() {
+fn a_flexible_header_has_a_non_compact_client_id_and_tagged_fields() {
     let frame = encode_request(&ApiVersionsRequest::default(), 3, 1, None).unwrap();
     assert_eq!(&frame[..], b"\0\0\0\x0e\0\x12\0\x03\0\0\0\x01\xff\xff\0\x01\x01\0");
     let (header, mut d) = header(frame);
@@ -71,7 +72,7 @@ fn a_flexible_header_keeps_the_plain_client_id_and_has_tags() {
 }
 
 #[test]
-fn an_unknown_key_or_version_still_tells_whom_to_answer() {
+fn an_unknown_key_or_version_still_yields_the_correlation_id() {
     for (key, version) in [(18, 99), (999, 0), (0, 2), (-1, -1)] {
         let mut bytes = Vec::new();
         bytes.extend_from_slice(&i16::to_be_bytes(key));
@@ -87,7 +88,7 @@ fn an_unknown_key_or_version_still_tells_whom_to_answer() {
 }
 
 #[test]
-fn the_answer_about_versions_never_has_a_flexible_header() {
+fn the_api_versions_response_never_has_a_flexible_header() {
     for version in 0..=4 {
         let parts =
             encode_response(&ApiVersionsResponse::default(), ApiKey::ApiVersions, version, 5).unwrap();
@@ -114,7 +115,7 @@ fn fetched(records: Vec<Records>) -> FetchResponse {
 }
 
 #[test]
-fn large_records_travel_beside_the_buffer_and_are_not_copied() {
+fn large_records_are_separate_parts_and_are_not_copied() {
     let large = Bytes::from(vec![7; INLINE_RECORDS_BYTES_MAX + 1]);
     let small = Bytes::from(vec![8; INLINE_RECORDS_BYTES_MAX]);
     let response = fetched(vec![large.clone().into(), small.into()]);
@@ -126,7 +127,7 @@ fn large_records_travel_beside_the_buffer_and_are_not_copied() {
         .iter()
         .flat_map(|part| match part {
             Part::Bytes(bytes) => bytes.to_vec(),
-            Part::External { .. } => unreachable!("none was given"),
+            Part::External { .. } => unreachable!("the response has no external records"),
         })
         .collect();
     let whole = Bytes::from(whole);
@@ -136,7 +137,7 @@ fn large_records_travel_beside_the_buffer_and_are_not_copied() {
 }
 
 #[test]
-fn external_records_are_counted_and_named_but_never_in_one_buffer() {
+fn external_records_become_tagged_parts_and_cannot_be_encoded_into_one_buffer() {
     let response = fetched(vec![
         Records::External { len_bytes: 5, tag: 42 },
         Records::External { len_bytes: 0, tag: 43 },
@@ -163,8 +164,8 @@ fn decoded_records_are_a_slice_of_the_frame() {
 }
 
 #[test]
-fn a_count_has_to_fit_what_is_left() {
-    // A billion topics in eight bytes.
+fn an_array_count_must_fit_in_the_remaining_bytes() {
+    // An eight-byte request that declares a billion topics.
     let error = decode_body::<MetadataRequest>(b"\x3b\x9a\xca\0\0\0\0\0", 0, usize::MAX).unwrap_err();
     assert_eq!(error, DecodeError::ArrayTooLong { count: 1_000_000_000, left_bytes: 4 });
     let error = decode_body::<MetadataRequest>(b"\xff\xff\xff\xfe", 0, usize::MAX).unwrap_err();
@@ -172,7 +173,7 @@ fn a_count_has_to_fit_what_is_left() {
 }
 
 #[test]
-fn what_decoding_builds_is_charged_to_the_budget() {
+fn decoded_structures_are_charged_to_the_budget() {
     let one_topic = b"\0\0\0\x01\0\x01a";
     let needed = size_of::<crate::messages::metadata::MetadataRequestTopic>();
     assert!(decode_body::<MetadataRequest>(one_topic, 0, needed).is_ok());
@@ -188,7 +189,7 @@ fn strings_are_utf8_and_not_null_unless_allowed() {
 }
 
 #[test]
-fn varints_end_at_32_bits() {
+fn varints_are_limited_to_32_bits() {
     let read = |bytes: &'static [u8]| Decoder::new(Bytes::from_static(bytes), 0).uvarint();
     assert_eq!(read(b"\xff\xff\xff\xff\x0f"), Ok(u32::MAX));
     assert_eq!(read(b"\xff\xff\xff\xff\x1f"), Err(DecodeError::InvalidVarint));
@@ -197,13 +198,13 @@ fn varints_end_at_32_bits() {
     assert!(matches!(read(b"\x80"), Err(DecodeError::Truncated { .. })));
 }
 
-/// A Heartbeat of version 4, with these tagged fields.
+/// Decodes a version 4 Heartbeat request with the given tagged fields.
 fn heartbeat_with_tags(tags: &[u8]) -> Result<HeartbeatRequest, DecodeError> {
     decode_data([&b"\x01\0\0\0\0\x01\0"[..], tags].concat().into(), 4)
 }
 
 #[test]
-fn unknown_tags_are_skipped_in_rising_order_only() {
+fn unknown_tags_are_skipped_but_must_be_in_ascending_order() {
     assert!(heartbeat_with_tags(b"\0").is_ok());
     assert_eq!(heartbeat_with_tags(b"\x02\x05\x01x\x07\0"), heartbeat_with_tags(b"\0"));
     assert_eq!(heartbeat_with_tags(b"\x02\x05\0\x05\0"), Err(DecodeError::DuplicateTag(5)));
@@ -213,7 +214,7 @@ fn unknown_tags_are_skipped_in_rising_order_only() {
 }
 
 #[test]
-fn a_known_tag_has_to_fill_its_size() {
+fn a_known_tagged_field_must_match_its_declared_size() {
     let plain = encode_data(&FetchRequest::default(), 12).unwrap();
     let with_tag =
         |tag: &[u8]| decode_data::<FetchRequest>([&plain[..plain.len() - 1], tag].concat().into(), 12);
@@ -223,7 +224,7 @@ fn a_known_tag_has_to_fill_its_size() {
 }
 
 #[test]
-fn a_value_that_the_version_lacks_is_refused_unless_ignorable() {
+fn a_field_missing_from_the_version_is_rejected_unless_ignorable() {
     let request = HeartbeatRequest { group_instance_id: Some("i".into()), ..HeartbeatRequest::default() };
     let refused = EncodeError::FieldNotInVersion { field: "GroupInstanceId", version: 2 };
     assert_eq!(request.size(2), Err(refused));
@@ -236,14 +237,14 @@ fn a_value_that_the_version_lacks_is_refused_unless_ignorable() {
 }
 
 #[test]
-fn strings_end_where_kafkas_do() {
+fn strings_have_the_same_length_limit_as_in_kafka() {
     let request = |length| SaslHandshakeRequest { mechanism: "x".repeat(length).into() };
     assert!(request(32767).size(1).is_ok());
     assert_eq!(request(32768).size(1), Err(EncodeError::StringTooLong { length_bytes: 32768 }));
 }
 
 #[test]
-fn a_long_error_message_is_truncated_between_characters() {
+fn a_long_error_message_is_truncated_at_a_character_boundary() {
     use crate::messages::describe_acls::DescribeAclsResponse;
     for version in [1, 3] {
         let response =

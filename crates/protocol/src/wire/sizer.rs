@@ -1,64 +1,64 @@
-//! Measures a message before it is written, and refuses what a version cannot carry.
+//! Measures a message before it is written, and rejects values that the version cannot represent.
 
 use super::encoder::goes_beside;
 use super::{Message, Records, Sink, Value};
 
-/// Why a message cannot be written.
+/// An error from encoding a message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    /// A value would be lost that the schema does not call ignorable.
-    #[error("{field} is set, which version {version} does not have")]
+    /// A field that this version lacks is set, and the schema does not mark it as ignorable.
+    #[error("{field} is set, but version {version} does not have that field")]
     FieldNotInVersion {
-        /// Kafka's name.
+        /// Kafka's name for the field.
         field: &'static str,
-        /// Of the message.
+        /// The version of the message.
         version: i16,
     },
-    /// Null where this version does not have it.
+    /// A field is null, but it is not nullable in this version.
     #[error("{field} is null, which this version does not allow")]
     NullNotAllowed {
-        /// Kafka's name.
+        /// Kafka's name for the field.
         field: &'static str,
     },
-    /// Kafka's strings end at 32767 bytes.
-    #[error("a string of {length_bytes} bytes")]
+    /// A string exceeds Kafka's limit of 32767 bytes.
+    #[error("a string of {length_bytes} bytes exceeds the limit of 32767")]
     StringTooLong {
-        /// Of its UTF-8.
+        /// The string's length in UTF-8 bytes.
         length_bytes: usize,
     },
-    /// A count or a length beyond 31 bits.
-    #[error("a length of {length}")]
+    /// A count or length does not fit in 31 bits.
+    #[error("the length {length} is too large to encode")]
     TooLong {
-        /// Elements or bytes.
+        /// The number of elements or bytes.
         length: usize,
     },
-    /// A frame beyond 31 bits, or beyond a limit of the sender.
-    #[error("a frame of {size_bytes} bytes")]
+    /// A frame's size does not fit in 31 bits or exceeds the sender's limit.
+    #[error("a frame of {size_bytes} bytes is too large")]
     FrameTooLarge {
-        /// Without its length field.
+        /// The frame's size, excluding its length field.
         size_bytes: usize,
     },
-    /// The schema does not know this version.
+    /// The schema does not define this version.
     #[error("{message} has no version {version}")]
     UnsupportedVersion {
-        /// Kafka's name.
+        /// Kafka's name for the message.
         message: &'static str,
-        /// As asked for.
+        /// The requested version.
         version: i16,
     },
-    /// Only a response's parts can carry records from outside memory.
-    #[error("external records in one buffer")]
+    /// Records that are not in memory can only be encoded as a separate part of a response.
+    #[error("external records cannot be encoded into a single buffer")]
     ExternalRecords,
 }
 
 impl EncodeError {
-    /// For a field that the version lacks: fine unless it is set.
+    /// Checks that a field that this version lacks is not set.
     #[inline]
     pub(crate) fn unless_default(is_set: bool, field: &'static str, version: i16) -> Result<(), Self> {
         if is_set { Err(Self::FieldNotInVersion { field, version }) } else { Ok(()) }
     }
 
-    /// For a field that this version does not allow to be null.
+    /// Checks that a field that is not nullable in this version has a value, and returns it.
     #[inline]
     pub(crate) fn unless_null<'a, T>(value: &'a Option<T>, field: &'static str) -> Result<&'a T, Self> {
         value.as_ref().ok_or(Self::NullNotAllowed { field })
@@ -68,35 +68,35 @@ impl EncodeError {
 /// The size of a message in one version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MessageSize {
-    /// What goes into the buffer of a response.
+    /// The number of bytes written to the response's buffer.
     pub inline_bytes: usize,
-    /// Records that go beside it.
+    /// The number of record bytes sent as separate parts.
     pub beside_bytes: usize,
-    /// In how many parts.
+    /// The number of separate parts.
     pub beside_count: usize,
-    /// Some of them are not in memory.
+    /// True if some of the records are not in memory.
     pub has_external: bool,
 }
 
 impl MessageSize {
-    /// What goes to the wire.
+    /// Returns the total number of bytes on the wire.
     #[must_use]
     pub fn total_bytes(&self) -> usize {
         self.inline_bytes + self.beside_bytes
     }
 }
 
-/// A sink that only counts.
+/// A sink that only counts bytes.
 #[derive(Debug, Default)]
 pub struct Sizer {
     size: MessageSize,
 }
 
 impl Sizer {
-    /// The size of `message` in `version`.
+    /// Returns the size of `message` in `version`.
     ///
     /// # Errors
-    /// When `version` cannot carry it.
+    /// Returns an error if `version` cannot represent the message.
     pub fn measure<M: Message>(message: &M, version: i16) -> Result<MessageSize, EncodeError> {
         if !M::VERSIONS.contains(&version) {
             return Err(EncodeError::UnsupportedVersion { message: M::NAME, version });

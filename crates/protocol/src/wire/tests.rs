@@ -1,4 +1,4 @@
-//! Every message, in every version, against the promises of [`super`].
+//! Tests the guarantees of [`super`] for every message in every version.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
@@ -7,15 +7,15 @@ use super::arbitrary::arbitrary;
 use super::*;
 use crate::messages::*;
 
-/// What decoding a small message may need; what it is tested with.
+/// The memory budget for these tests, which is enough to decode any small message.
 const BUDGET_BYTES: usize = 1 << 20;
 
-/// Every message behind one face.
+/// A message type under test. It is type-erased so that tests can iterate over all messages.
 struct Subject {
     name: &'static str,
     versions: RangeInclusive<i16>,
     round_trip: fn(seed: u64, version: i16) -> Bytes,
-    /// Says whether the bytes were a message.
+    /// Returns whether the bytes are a valid message.
     decode: fn(bytes: Bytes, version: i16, budget_bytes: usize) -> bool,
 }
 
@@ -63,25 +63,25 @@ fn for_every_version(mut check: impl FnMut(&Subject, i16)) {
 }
 
 #[test]
-fn the_messages_are_all_there() {
+fn all_messages_are_covered() {
     let apis = ApiKey::ALL.len();
     assert_eq!(apis, 89);
     assert!(subjects().len() > 2 * apis + 70, "{}", subjects().len());
 }
 
 #[test]
-fn a_message_cut_short_is_no_message() {
+fn a_truncated_message_is_rejected() {
     for_every_version(|subject, version| {
         let whole = (subject.round_trip)(7, version);
         for length in 0..whole.len() {
             let is_message = (subject.decode)(whole.slice(..length), version, BUDGET_BYTES);
-            assert!(!is_message, "{} version {version} cut to {length} bytes", subject.name);
+            assert!(!is_message, "{} version {version} truncated to {length} bytes", subject.name);
         }
     });
 }
 
 #[test]
-fn a_byte_behind_the_message_is_refused() {
+fn a_trailing_byte_is_rejected() {
     for_every_version(|subject, version| {
         let mut longer = BytesMut::from(&(subject.round_trip)(8, version)[..]);
         longer.put_u8(0);
@@ -90,7 +90,7 @@ fn a_byte_behind_the_message_is_refused() {
 }
 
 #[test]
-fn versions_outside_the_schema_are_refused() {
+fn versions_outside_the_schema_are_rejected() {
     for subject in subjects() {
         for version in [*subject.versions.start() - 1, *subject.versions.end() + 1] {
             assert!(!(subject.decode)(Bytes::new(), version, BUDGET_BYTES), "{} {version}", subject.name);
@@ -102,14 +102,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn what_is_written_is_read_back(seed: u64) {
+    fn messages_round_trip(seed: u64) {
         for_every_version(|subject, version| {
             (subject.round_trip)(seed, version);
         });
     }
 
     #[test]
-    fn a_damaged_message_never_panics(seed: u64, at: usize, bit in 0..8u32) {
+    fn a_corrupted_message_never_panics(seed: u64, at: usize, bit in 0..8u32) {
         for_every_version(|subject, version| {
             let mut bytes = BytesMut::from(&(subject.round_trip)(seed, version)[..]);
             if !bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! Text out of a frame.
+//! A string type that shares the frame it was decoded from.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -9,25 +9,25 @@ use bytestring::ByteString;
 
 /// A UTF-8 string that shares the buffer it was decoded from.
 ///
-/// Cheap to clone. It pins the whole frame as long as it lives, so whatever outlives
-/// the request (a command, a parked answer's key) takes a `String` instead.
+/// It is cheap to clone, but it keeps the whole frame alive. Anything that outlives the request, such as a
+/// command or the key of a delayed response, should use a `String` instead.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WireStr(ByteString);
 
 impl WireStr {
-    /// Without copying.
+    /// Creates a string from a static one without copying.
     #[must_use]
     pub const fn from_static(text: &'static str) -> Self {
         Self(ByteString::from_static(text))
     }
 
-    /// The text.
+    /// Returns the string as a `&str`.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// A slice that becomes text if it is UTF-8.
+    /// Converts `bytes` without copying, or returns `None` if they are not valid UTF-8.
     pub(crate) fn from_utf8(bytes: Bytes) -> Option<Self> {
         ByteString::try_from(bytes).ok().map(Self)
     }
@@ -108,14 +108,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_of_wire_strings_answers_for_a_plain_str() {
+    fn a_set_of_wire_strings_can_be_queried_with_a_str() {
         let set: HashSet<WireStr> = [WireStr::from("a"), WireStr::from("b".to_owned())].into();
         assert!(set.contains("b"));
         assert!(!set.contains("c"));
     }
 
     #[test]
-    fn only_utf8_becomes_text() {
+    fn invalid_utf8_is_rejected() {
         assert_eq!(WireStr::from_utf8(Bytes::from_static("Öl".as_bytes())), Some(WireStr::from("Öl")));
         assert_eq!(WireStr::from_utf8(Bytes::from_static(b"\xff")), None);
     }

@@ -1,7 +1,7 @@
-//! The two sides of every generated structure, and the types its fields have.
+//! The traits through which generated structures are read and written, and the types of their fields.
 //!
-//! A [`Source`] and a [`Sink`] speak of strings and arrays, not of bytes; `flexible`
-//! says which of Kafka's two encodings is meant (KIP-482).
+//! [`Source`] and [`Sink`] work with strings and arrays rather than raw bytes. The `flexible` argument
+//! selects one of Kafka's two encodings (KIP-482).
 
 use bytes::Bytes;
 
@@ -10,25 +10,25 @@ use crate::ids::Uuid;
 
 /// Longer error messages are truncated. They are long only when they quote a client's input.
 const ERROR_MESSAGE_BYTES_MAX: usize = 4_096;
-/// Ends a truncated message.
+/// The suffix of a truncated message.
 const ELLIPSIS: &str = "...";
 
-/// What `records` fields hold.
+/// The value of a `records` field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Records {
-    /// In memory. Decoding always gives this: a slice of the frame.
+    /// Records in memory. Decoding always yields this variant, as a slice of the frame.
     Inline(Bytes),
-    /// Bytes that the sender of the response knows where to find.
+    /// Records that are not in memory. The sender of the response knows where to read them.
     External {
-        /// How many there are.
+        /// The number of bytes.
         len_bytes: u32,
-        /// Names them to the sender; comes back in the response's parts.
+        /// An id that identifies the bytes to the sender. It is returned in the encoded response's parts.
         tag: u32,
     },
 }
 
 impl Records {
-    /// How many bytes go to the wire.
+    /// Returns the number of bytes that the records take on the wire.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         match self {
@@ -37,7 +37,7 @@ impl Records {
         }
     }
 
-    /// The bytes, if they are in memory.
+    /// Returns the bytes if they are in memory.
     #[must_use]
     pub fn as_inline(&self) -> Option<&Bytes> {
         match self {
@@ -53,45 +53,46 @@ impl From<Bytes> for Records {
     }
 }
 
-/// Fields in the order of the schema.
+/// A structure whose fields are read and written in schema order.
 pub trait Structure: Sized + Default + Clone + std::fmt::Debug + PartialEq {
-    /// The fewest bytes it can have, in any version.
+    /// The smallest encoded size in bytes, in any version.
     const SIZE_MIN: usize;
 
-    /// Reads the fields that `version` has; the others get their defaults.
+    /// Reads the fields that exist in `version`. The other fields get their defaults.
     ///
     /// # Errors
-    /// Whatever `d` refuses.
+    /// Returns any error from `d`.
     fn read<D: Source>(d: &mut D, version: i16) -> Result<Self, DecodeError>;
 
-    /// Writes the fields that `version` has.
+    /// Writes the fields that exist in `version`.
     ///
     /// # Errors
-    /// A value that `version` cannot carry and that may not be left out.
+    /// Returns an error if `version` cannot represent a value that may not be omitted.
     fn write<S: Sink>(&self, s: &mut S, version: i16) -> Result<(), EncodeError>;
 }
 
-/// The type of an array's element or of a tagged field: always in its one encoding.
+/// The type of an array element or a tagged field. The type alone determines how it is encoded.
 pub trait Value: Sized {
-    /// The fewest bytes it can have.
+    /// The smallest encoded size in bytes.
     const SIZE_MIN: usize;
 
-    /// Reads one.
+    /// Reads one value.
     ///
     /// # Errors
-    /// Whatever `d` refuses.
+    /// Returns any error from `d`.
     fn get<D: Source>(d: &mut D, flexible: bool, version: i16) -> Result<Self, DecodeError>;
 
-    /// Writes one.
+    /// Writes one value.
     ///
     /// # Errors
-    /// As [`Structure::write`].
+    /// See [`Structure::write`].
     fn put<S: Sink>(&self, s: &mut S, flexible: bool, version: i16) -> Result<(), EncodeError>;
 
-    /// Reads `count` in a row. The caller has checked that they fit and charged their memory.
+    /// Reads `count` consecutive values. The caller has checked that they fit and has charged their memory to
+    /// the budget.
     ///
     /// # Errors
-    /// As [`Value::get`].
+    /// See [`Value::get`].
     #[inline]
     fn get_many<D: Source>(
         d: &mut D,
@@ -106,18 +107,18 @@ pub trait Value: Sized {
         Ok(all)
     }
 
-    /// Writes all in a row.
+    /// Writes the values consecutively.
     ///
     /// # Errors
-    /// As [`Value::put`].
+    /// See [`Value::put`].
     #[inline]
     fn put_many<S: Sink>(all: &[Self], s: &mut S, flexible: bool, version: i16) -> Result<(), EncodeError> {
         all.iter().try_for_each(|one| one.put(s, flexible, version))
     }
 }
 
-/// Yields the fields of a structure, one after the other.
-#[allow(missing_docs, clippy::missing_errors_doc)] // named after the types of the schema
+/// Yields the fields of a structure in order.
+#[allow(missing_docs, clippy::missing_errors_doc)] // The methods are named after the schema's types.
 pub trait Source: Sized {
     fn bool(&mut self) -> Result<bool, DecodeError>;
     fn i8(&mut self) -> Result<i8, DecodeError>;
@@ -135,9 +136,9 @@ pub trait Source: Sized {
         flexible: bool,
         version: i16,
     ) -> Result<Option<Vec<T>>, DecodeError>;
-    /// Whether a nullable structure is there. Kafka says it in two ways.
+    /// Reads whether a nullable structure is present. Kafka encodes this differently inside a tagged field.
     fn presence(&mut self, in_tag: bool) -> Result<bool, DecodeError>;
-    /// Calls `field` for every tag; it answers whether it knew the tag and read its value.
+    /// Calls `field` for every tag. `field` returns true if it knows the tag and has read its value.
     fn tagged_fields(
         &mut self,
         field: impl FnMut(&mut Self, u32) -> Result<bool, DecodeError>,
@@ -184,15 +185,15 @@ pub trait Source: Sized {
     }
 }
 
-/// Takes the fields of a structure, one after the other.
-#[allow(missing_docs, clippy::missing_errors_doc)] // named after the types of the schema
+/// Accepts the fields of a structure in order.
+#[allow(missing_docs, clippy::missing_errors_doc)] // The methods are named after the schema's types.
 pub trait Sink: Sized {
     fn fixed<const N: usize>(&mut self, bytes: [u8; N]);
     fn raw(&mut self, bytes: &[u8]);
     fn uvarint(&mut self, value: u32);
     fn i32_many(&mut self, all: &[i32]);
     fn records_content(&mut self, records: &Records);
-    /// One tagged field: its tag, its size, its value.
+    /// Writes one tagged field: its tag, size and value.
     fn tagged<T: Value>(&mut self, tag: u32, value: &T, version: i16) -> Result<(), EncodeError>;
 
     #[inline]
@@ -273,7 +274,8 @@ pub trait Sink: Sized {
         Ok(())
     }
 
-    /// Text for people. It is truncated to fit, so that its length never makes a response fail.
+    /// Writes a human-readable message. It is truncated to fit, so that its length never makes a response
+    /// fail.
     #[inline(never)]
     fn message(&mut self, value: &WireStr, flexible: bool) -> Result<(), EncodeError> {
         if value.len() <= ERROR_MESSAGE_BYTES_MAX {
@@ -291,7 +293,7 @@ pub trait Sink: Sized {
         }
     }
 
-    /// The count of an array or the length of a byte string; `None` is null.
+    /// Writes the element count of an array or the length of a byte string. `None` means null.
     #[inline(never)]
     fn length(&mut self, length: Option<usize>, flexible: bool) -> Result<(), EncodeError> {
         let Some(length) = length else {
@@ -335,7 +337,7 @@ pub trait Sink: Sized {
         Ok(())
     }
 
-    /// Where null is not allowed, no records are zero bytes of them.
+    /// Writes a non-nullable records field. `None` is written as zero bytes of records.
     #[inline]
     fn records(&mut self, value: Option<&Records>, flexible: bool) -> Result<(), EncodeError> {
         match value {
@@ -377,7 +379,7 @@ pub trait Sink: Sized {
         }
     }
 
-    /// How many of the tagged fields follow.
+    /// Writes the number of tagged fields that follow.
     #[inline]
     fn tag_count<const N: usize>(&mut self, present: [bool; N]) {
         self.uvarint(present.into_iter().map(u32::from).sum());
@@ -492,8 +494,8 @@ long_value! {
     Option<Vec<T>> where T: Value: |d, flexible, version| d.nullable_array(flexible, version), |x, s| s.nullable_array(x.as_ref(), flexible, version);
 }
 
-/// As a tagged field only: there, presence is a varint, 0 or 1, and not the -1 or 1 of
-/// [`Sink::nullable_struct`].
+/// This implementation is only for tagged fields. Their presence marker is a varint, 0 or 1, rather than the
+/// -1 or 1 of [`Sink::nullable_struct`].
 impl<T: Structure> Value for Option<T> {
     const SIZE_MIN: usize = 1;
 
