@@ -1,9 +1,10 @@
-//! What a leader knows of its followers: who is in sync, and up to where records are committed.
+//! A partition leader's view of its followers: the ISR and the high watermark.
 //!
-//! Deliberately absent: the log, and how the controller is asked; clocks and ends are arguments.
+//! This module does not deal with the log or with sending requests to the controller. Times and log end
+//! offsets are passed in as arguments.
 //!
-//! **Invariants:** the watermark never falls (R3), and no member of the committed ISR, nor of one that is asked for, lacks
-//! anything below it (R2, R10).
+//! **Invariants:** the high watermark never decreases, and every member of the committed ISR or of a proposed
+//! ISR has all records below it.
 
 use std::collections::BTreeMap;
 
@@ -11,92 +12,95 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 
-/// A partition's replicas, as the metadata has them.
+/// A partition's replicas, according to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assignment {
-    /// Rises with every leader.
+    /// Increases with every change of leader.
     pub leader_epoch: LeaderEpoch,
-    /// Rises with every change.
+    /// Increases with every change to the partition.
     pub partition_epoch: i32,
     /// All replicas.
     pub replicas: Vec<NodeId>,
-    /// Those in sync.
+    /// The in-sync replicas.
     pub isr: Vec<NodeId>,
 }
 
-/// A follower's fetch, of which the position counts when it arrives (R8).
+/// A follower's fetch. Its position counts from the moment that the request arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaFetch {
-    /// Who.
+    /// The follower.
     pub node: NodeId,
-    /// Which process of it.
+    /// The broker epoch, which identifies the follower's process.
     pub broker_epoch: BrokerEpoch,
-    /// Up to where it has the log.
+    /// The fetch offset, which is the follower's log end offset.
     pub offset: Offset,
-    /// Where its log begins.
+    /// The follower's log start offset.
     pub log_start: Offset,
-    /// The metadata has this process of it, neither fenced nor stopping.
+    /// Whether the metadata lists this broker epoch as registered, unfenced and not shutting down.
     pub may_join: bool,
 }
 
-/// An ISR that the controller is asked for: its members, each with the epoch of its process.
+/// An ISR change to request from the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsrChange {
-    /// In which epoch of the leader.
+    /// The leader epoch in which the change is requested.
     pub leader_epoch: LeaderEpoch,
-    /// What it changes.
+    /// The partition epoch that the change applies to.
     pub partition_epoch: i32,
-    /// The new ISR; without an epoch where none is known.
+    /// The members of the new ISR, each with its broker epoch if that is known.
     pub isr: Vec<(NodeId, Option<BrokerEpoch>)>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Follower {
-    /// Up to where it has the log; unknown until it fetches in this epoch of the leader.
+    /// The follower's log end offset. It is unknown until the follower fetches in this leader epoch.
     end: Option<Offset>,
     log_start: Offset,
     broker_epoch: Option<BrokerEpoch>,
     may_join: bool,
-    /// When it last had everything.
+    /// When the follower was last caught up.
     caught_up_at: Option<MonoMs>,
-    /// Its last fetch, and where the log ended then.
+    /// The time of the last fetch, and the leader's log end offset at that time.
     fetched: Option<(MonoMs, Offset)>,
-    /// When its previous fetch arrived. The last fetch was sent after that, however long it then waited in a socket.
+    /// When the previous fetch arrived. The last fetch was sent after that time, however long it then waited
+    /// in a socket.
     followed_at: Option<MonoMs>,
 }
 
 impl Follower {
-    /// R5: it has everything, or had not long ago.
+    /// Whether the follower is at the leader's log end offset, or was caught up within `lag_ms_max`.
     fn is_caught_up(&self, now: MonoMs, end: Offset, lag_ms_max: u64) -> bool {
         self.end == Some(end) || self.caught_up_at.is_some_and(|at| now.since_ms(at) <= lag_ms_max)
     }
 }
 
-/// What is asked for, and whether the controller is still to be asked.
+/// A proposed ISR, and whether it still has to be sent to the controller.
 #[derive(Clone, Debug)]
 struct Proposal {
-    /// With the processes that were in sync: another one of the same node may have lost its log since.
+    /// The members, each with the broker epoch that was in sync. A later process of the same node may have
+    /// lost its log.
     isr: Vec<(NodeId, Option<BrokerEpoch>)>,
     is_unsent: bool,
 }
 
-/// The leader of one partition in one epoch.
+/// The leader of one partition in one leader epoch.
 #[derive(Clone, Debug)]
 pub struct Leader {
     node: NodeId,
     assignment: Assignment,
-    /// Where its epoch begins.
+    /// The offset at which this leader epoch starts.
     epoch_start: Offset,
     watermark: Offset,
     followers: BTreeMap<NodeId, Follower>,
     proposal: Option<Proposal>,
-    /// The own log's end, as far as it was told.
+    /// The leader's log end offset, as last reported by the caller.
     end: Offset,
 }
 
 impl Leader {
-    /// `node` leads from `epoch_start` on, and knows that everything below `watermark` is committed. Nothing is known of its
-    /// followers' logs (R1); who is in sync has its time to fetch.
+    /// Creates the state of `node`, whose epoch starts at `epoch_start` and which knows that all records
+    /// below `watermark` are committed. Nothing is known about the followers' logs yet. Members of the ISR
+    /// count as caught up at `now`, which gives them time to fetch.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -130,8 +134,8 @@ impl Leader {
         }
     }
 
-    /// The metadata says something anew, in the same epoch of the leader. What is older than what is known here is ignored
-    /// (R12).
+    /// Applies a metadata update within the same leader epoch. An update that is not newer than the current
+    /// state is ignored.
     pub fn follow(&mut self, assignment: Assignment, now: MonoMs) {
         if assignment.leader_epoch != self.assignment.leader_epoch
             || assignment.partition_epoch <= self.assignment.partition_epoch
@@ -142,7 +146,8 @@ impl Leader {
     }
 
     fn set_assignment(&mut self, assignment: Assignment, now: MonoMs) {
-        // A follower that left the ISR has to fetch again before it rejoins. Its last position proves nothing.
+        // A follower that left the ISR has to fetch again before it rejoins, because its last position may be
+        // stale.
         for node in self.assignment.isr.iter().filter(|node| !assignment.isr.contains(node)) {
             if let Some(follower) = self.followers.get_mut(node) {
                 *follower = Follower::default();
@@ -153,15 +158,16 @@ impl Leader {
         self.follow_replicas(now);
     }
 
-    /// Takes over the state of `previous`, which led the same log until it was reopened in another directory. Starting
-    /// afresh would forget an ISR change that the controller may already have accepted.
+    /// Takes over the state of `previous`, which led the same log until the log was reopened in another
+    /// directory. Starting with fresh state would lose an ISR change that the controller may already have
+    /// accepted.
     pub fn continue_from(&mut self, previous: Self, now: MonoMs) {
         if previous.leader_epoch() != self.leader_epoch() {
             return;
         }
         let assignment = std::mem::replace(self, previous).assignment;
         self.follow(assignment, now);
-        // The response to a request in flight goes to the closed partition.
+        // The response to an in-flight request would go to the closed partition.
         if let Some(proposal) = &mut self.proposal {
             proposal.is_unsent = true;
         }
@@ -173,13 +179,14 @@ impl Leader {
         self.watermark
     }
 
-    /// The latest time at which some follower certainly still followed this leader, or `None` if none has shown that yet.
+    /// The latest time at which some follower is known to have still followed this leader, or `None` if no
+    /// follower has shown that yet.
     #[must_use]
     pub fn followed_at(&self) -> Option<MonoMs> {
         self.followers.values().filter_map(|follower| follower.followed_at).max()
     }
 
-    /// True if every replica that could succeed this leader still followed it at `since`.
+    /// Whether every replica that could succeed this leader still followed it at `since`.
     #[must_use]
     pub fn is_confirmed_since(&self, since: MonoMs, min_isr: usize) -> bool {
         let mut successors = self.followers.iter().filter(|(node, _)| self.is_in_maximal_isr(**node));
@@ -187,7 +194,7 @@ impl Leader {
             && successors.all(|(_, follower)| follower.followed_at >= Some(since))
     }
 
-    /// The epoch that this leader leads in.
+    /// The leader epoch.
     #[must_use]
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.assignment.leader_epoch
@@ -199,26 +206,26 @@ impl Leader {
         &self.assignment.isr
     }
 
-    /// How many replicas there are, this one included.
+    /// The number of replicas, including the leader.
     #[must_use]
     pub fn replica_count(&self) -> usize {
         self.assignment.replicas.len()
     }
 
-    /// True if acks=all may be promised (R6). A partition cannot need more replicas than it has.
+    /// Whether the ISR is large enough for `acks=all`. `min_isr` is capped at the number of replicas.
     #[must_use]
     pub fn has_enough_in_sync(&self, min_isr: usize) -> bool {
         self.assignment.isr.len() >= min_isr.min(self.assignment.replicas.len())
     }
 
-    /// True once the watermark tells where this epoch's log is committed to; before, an earlier leader may have told more
-    /// (R3).
+    /// Whether the high watermark has reached the start of this leader epoch. Until then, an earlier leader
+    /// may have reported a higher one.
     #[must_use]
     pub fn is_watermark_current(&self) -> bool {
         self.watermark >= self.epoch_start
     }
 
-    /// A follower fetches. False for who is no replica.
+    /// Records a follower's fetch. Returns `false` if the node is not a replica.
     pub fn fetched(&mut self, now: MonoMs, fetch: ReplicaFetch, log_end: Offset) -> bool {
         self.end = log_end;
         let Some(follower) = self.followers.get_mut(&fetch.node) else { return false };
@@ -227,7 +234,7 @@ impl Leader {
         } else if let Some((at, end)) = follower.fetched
             && fetch.offset >= end
         {
-            // It had everything that there was when it last asked.
+            // The follower now has everything that the leader had at the time of its previous fetch.
             follower.caught_up_at = follower.caught_up_at.max(Some(at));
         }
         follower.end = Some(fetch.offset);
@@ -239,14 +246,16 @@ impl Leader {
         true
     }
 
-    /// The metadata says of a follower's process whether it may be in sync.
+    /// Updates whether a follower may be in the ISR. The closure receives the follower's broker epoch and
+    /// checks it against the metadata.
     pub fn set_may_join(&mut self, node: NodeId, may_join: impl FnOnce(Option<BrokerEpoch>) -> bool) {
         if let Some(follower) = self.followers.get_mut(&node) {
             follower.may_join = may_join(follower.broker_epoch);
         }
     }
 
-    /// Where the watermark is now, if it rose (R2). `counted` is how far the own log counts: written, or flushed.
+    /// Advances the high watermark, and returns the new value if it increased. `local_end` is the offset up
+    /// to which the leader's own log counts, which is either its written end or its flushed end.
     pub fn advance(
         &mut self,
         now: MonoMs,
@@ -255,7 +264,7 @@ impl Leader {
         min_isr: usize,
         lag_ms_max: u64,
     ) -> Option<Offset> {
-        assert!(counted <= log_end, "offset {counted} counts, but the log ends at {log_end}");
+        assert!(counted <= log_end, "the counted offset {counted} is past the log end offset {log_end}");
         self.end = log_end;
         if !self.has_enough_in_sync(min_isr) {
             return None;
@@ -263,7 +272,8 @@ impl Leader {
         let mut to = counted;
         for (node, follower) in &self.followers {
             let is_member = self.is_in_maximal_isr(*node);
-            // Who is about to join would otherwise never catch up with a fast producer.
+            // Also wait for a follower that is about to join. Otherwise it could never catch up with a fast
+            // producer.
             let is_waited_for =
                 is_member || follower.may_join && follower.is_caught_up(now, log_end, lag_ms_max);
             match follower.end {
@@ -283,7 +293,7 @@ impl Leader {
         Some(to)
     }
 
-    /// R10: who is in the committed ISR, or in the one that is asked for.
+    /// Whether `node` is in the committed ISR or in the proposed one.
     fn is_in_maximal_isr(&self, node: NodeId) -> bool {
         let is_proposed = self
             .proposal
@@ -292,7 +302,7 @@ impl Leader {
         is_proposed || self.assignment.isr.contains(&node)
     }
 
-    /// A follower that is in sync and no member (R4).
+    /// A follower that is in sync and eligible, but not yet in the ISR.
     fn joining(&self) -> Option<NodeId> {
         let may_join = |(node, follower): &(&NodeId, &Follower)| {
             let end = follower.end.filter(|_| follower.may_join);
@@ -313,7 +323,7 @@ impl Leader {
         self.followers.iter().filter(is_live).map(|(_, follower)| follower.log_start).min()
     }
 
-    /// True if a follower waits to join, or a change has yet to be sent to the controller.
+    /// Whether a follower is ready to join the ISR, or a change has yet to be sent to the controller.
     #[must_use]
     pub fn is_change_due(&self) -> bool {
         match &self.proposal {
@@ -322,8 +332,8 @@ impl Leader {
         }
     }
 
-    /// The ISR to ask the controller for, if another one is due and none is under way (R10). Who fell behind leaves it only
-    /// if `may_shrink`: that is looked at now and then (R5).
+    /// Returns the ISR change to send to the controller, if one is due and none is in flight. Lagging
+    /// followers are removed only if `may_shrink` is set, which the caller does periodically.
     pub fn isr_change(&mut self, now: MonoMs, lag_ms_max: u64, may_shrink: bool) -> Option<IsrChange> {
         if self.proposal.is_none() {
             let isr = &self.assignment.isr;
@@ -357,8 +367,8 @@ impl Leader {
         })
     }
 
-    /// What the controller answers to a change of that partition epoch: the new state, or why not. True if it is to be asked
-    /// again soon (R11).
+    /// Handles the controller's response to the ISR change that was sent with `request_epochs` (the leader
+    /// epoch and partition epoch). Returns `true` if the request should be retried soon.
     pub fn isr_answered(
         &mut self,
         asked: (LeaderEpoch, i32),
@@ -366,12 +376,12 @@ impl Leader {
         now: MonoMs,
     ) -> bool {
         if asked != (self.assignment.leader_epoch, self.assignment.partition_epoch) {
-            // The metadata was faster.
+            // A metadata update arrived before the response.
             return false;
         }
         match answer {
             Ok(state) => {
-                // Its own epoch again means that nothing was to change.
+                // An unchanged partition epoch means that the controller had nothing to change.
                 if state.leader_epoch == self.assignment.leader_epoch
                     && state.partition_epoch >= self.assignment.partition_epoch
                 {

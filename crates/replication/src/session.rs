@@ -1,24 +1,26 @@
-//! A follower's fetch session (KIP-227): the leader remembers what is fetched, and a request names only what changed.
+//! A follower's incremental fetch session (KIP-227). The leader remembers the fetched partitions, so a
+//! request lists only those that changed.
 
 use std::collections::BTreeMap;
 
-/// Opens a session.
+/// The session epoch that opens a new session.
 const FIRST_EPOCH: i32 = 0;
 
-/// What of a fetch goes over the wire.
+/// The session-related contents of a fetch request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionRequest<K, W> {
-    /// 0 opens one.
+    /// The session id, or 0 to open a new session.
     pub session_id: i32,
-    /// Rises with each request.
+    /// The session epoch, which increases with each request.
     pub epoch: i32,
-    /// What is new or changed.
+    /// The partitions that are new or have changed.
     pub wanted: Vec<(K, W)>,
-    /// What is fetched no more.
+    /// The partitions to remove from the session.
     pub forgotten: Vec<K>,
 }
 
-/// The session, by what its leader was told last.
+/// A fetch session, tracked as the state that was last sent to the leader. `K` identifies a partition and `W`
+/// is its fetch position.
 #[derive(Clone, Debug)]
 pub struct Session<K, W> {
     id: i32,
@@ -33,7 +35,7 @@ impl<K: Ord + Clone, W: PartialEq + Clone> Default for Session<K, W> {
 }
 
 impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
-    /// A request for all of `wanted`.
+    /// Builds the request that makes the session fetch exactly `partitions`.
     pub fn request(&mut self, wanted: BTreeMap<K, W>) -> SessionRequest<K, W> {
         let changed = wanted.iter().filter(|(key, want)| self.told.get(key) != Some(want));
         let changed = changed.map(|(key, want)| (key.clone(), want.clone())).collect();
@@ -42,7 +44,7 @@ impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
         SessionRequest { session_id: self.id, epoch: self.epoch, wanted: changed, forgotten }
     }
 
-    /// The leader has answered, within the session that it names; 0 if it keeps none.
+    /// Handles a response with the given session id, which is 0 if the leader keeps no session.
     pub fn answered(&mut self, session_id: i32) {
         if session_id == 0 {
             return self.reset();
@@ -51,7 +53,7 @@ impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
         self.epoch = if self.epoch == i32::MAX { 1 } else { self.epoch + 1 };
     }
 
-    /// Nothing is known of what the leader remembers: the next request opens another session.
+    /// Discards the session when the leader's state is unknown. The next request opens a new session.
     pub fn reset(&mut self) {
         *self = Self::default();
     }
@@ -66,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn r13_a_session_names_what_changed() {
+    fn incremental_request_lists_only_changed_partitions() {
         let mut session = Session::default();
         let first = session.request(wanted(&[("a", 1), ("b", 1)]));
         assert_eq!((first.session_id, first.epoch, first.wanted.len()), (0, 0, 2));
@@ -82,7 +84,7 @@ mod tests {
         session.answered(7);
         let idle = session.request(wanted(&[("a", 2), ("c", 0)]));
         assert_eq!((idle.epoch, idle.wanted.len(), idle.forgotten.len()), (2, 0, 0));
-        // Without a session everything is named each time.
+        // Without a session, every request lists all partitions.
         session.answered(0);
         assert_eq!(session.request(wanted(&[("a", 2)])).wanted.len(), 1);
     }

@@ -1,4 +1,4 @@
-//! What followers make of answers, rule by rule.
+//! Tests of how a follower handles fetch responses.
 
 use bytes::{Bytes, BytesMut};
 use klamm_protocol::error_code::ErrorCode;
@@ -14,8 +14,9 @@ pub(crate) fn batch(offset: i64, epoch: i32) -> Bytes {
     let mut header = BatchHeader::parse(&bytes).expect("a batch");
     header.base_offset = Offset(offset);
     header.leader_epoch = LeaderEpoch(epoch);
-    header
-        .write_to((&mut bytes[..klamm_protocol::records::BATCH_HEADER_BYTES]).try_into().expect("its size"));
+    header.write_to(
+        (&mut bytes[..klamm_protocol::records::BATCH_HEADER_BYTES]).try_into().expect("a header-sized slice"),
+    );
     bytes.freeze()
 }
 
@@ -31,16 +32,16 @@ fn step(answer: &Answer) -> Result<Step, String> {
 }
 
 #[test]
-fn r16_a_log_is_cut_where_it_parts_from_its_leaders() {
+fn log_is_truncated_where_it_diverges_from_the_leader() {
     let diverging = |epoch, end| Answer { diverging: Some((LeaderEpoch(epoch), Offset(end))), ..answer(&[]) };
     assert_eq!(step(&diverging(3, 7)), Ok(Step::Truncate(Offset(7))));
     assert_eq!(step(&diverging(2, 4)), Ok(Step::Truncate(Offset(5))));
-    // To cut nothing and to ask the same again would never end.
+    // Truncating nothing and repeating the same fetch would loop forever.
     assert!(step(&diverging(3, 12)).is_err());
 }
 
 #[test]
-fn r20_an_epoch_without_records_is_given_up() {
+fn diverging_epoch_without_records_is_removed() {
     let epochs = [EPOCHS, &[(LeaderEpoch(4), Offset(10))]].concat();
     let answer = Answer { diverging: Some((LeaderEpoch(3), Offset(12))), ..answer(&[]) };
     let own = OwnLog { epochs: &epochs, start: Offset(0), end: Offset(10) };
@@ -48,8 +49,10 @@ fn r20_an_epoch_without_records_is_given_up() {
 }
 
 #[test]
-fn r17_only_whole_and_sound_batches_up_to_the_asked_epoch_are_taken() {
-    let (first, second, newer) = (batch(10, 4), batch(13, 4), batch(14, 5));
+fn only_complete_valid_batches_up_to_the_request_epoch_are_appended() {
+    let first = batch(10, 4);
+    let second = batch(13, 4);
+    let newer = batch(14, 5);
     let expected: Bytes = [first.clone(), second.clone()].concat().into();
     assert_eq!(step(&answer(&[first.clone(), second.clone(), newer])), Ok(Step::Append(expected.clone())));
     let cut = second.slice(..second.len() - 3);
@@ -57,12 +60,12 @@ fn r17_only_whole_and_sound_batches_up_to_the_asked_epoch_are_taken() {
     let mut flipped = BytesMut::from(&second[..]);
     *flipped.last_mut().expect("bytes") ^= 1;
     assert!(step(&answer(&[first.clone(), flipped.freeze()])).is_err());
-    assert!(step(&answer(&[second, first])).is_err(), "they go back");
+    assert!(step(&answer(&[second, first])).is_err(), "the offsets go backwards");
     assert_eq!(step(&answer(&[])), Ok(Step::Append(Bytes::new())));
 }
 
 #[test]
-fn r23_who_is_out_of_range_looks_where_the_leaders_log_lies() {
+fn out_of_range_is_resolved_with_the_leaders_offsets() {
     let error = |error| step(&Answer { error, ..answer(&[]) });
     assert_eq!(error(ErrorCode::OffsetOutOfRange), Ok(Step::AskForRange));
     assert_eq!(out_of_range(Offset(10), Offset(0), Offset(7)), OutOfRange::Truncate(Offset(7)));
@@ -71,7 +74,7 @@ fn r23_who_is_out_of_range_looks_where_the_leaders_log_lies() {
 }
 
 #[test]
-fn another_leader_is_the_metadatas_business() {
+fn leadership_errors_wait_for_new_metadata() {
     for error in [ErrorCode::FencedLeaderEpoch, ErrorCode::UnknownLeaderEpoch, ErrorCode::NotLeaderOrFollower]
     {
         assert_eq!(step(&Answer { error, ..answer(&[]) }), Ok(Step::Wait));

@@ -1,4 +1,4 @@
-//! What a leader knows, rule by rule.
+//! Tests of how a leader maintains the ISR and the high watermark.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId, Offset};
@@ -17,7 +17,7 @@ fn assignment(partition_epoch: i32, isr: &[i32]) -> Assignment {
     Assignment { leader_epoch, partition_epoch, replicas: nodes(&[1, 2, 3]), isr: nodes(isr) }
 }
 
-/// Node 1 leads from offset 10 on, and knows that 8 records are committed.
+/// Node 1 as a leader whose epoch starts at offset 10, with a high watermark of 8.
 fn leader(isr: &[i32]) -> Leader {
     Leader::new(NodeId(1), assignment(0, isr), Offset(10), Offset(8), MonoMs(0))
 }
@@ -37,14 +37,14 @@ fn advance(leader: &mut Leader, now: u64, end: i64) -> Option<i64> {
     leader.advance(MonoMs(now), Offset(end), Offset(end), MIN_ISR, LAG_MS).map(|to| to.0)
 }
 
-/// The members that the controller is asked for.
+/// The members of the ISR that the leader proposes, if it proposes one.
 fn asked(leader: &mut Leader, now: u64, may_shrink: bool) -> Option<Vec<i32>> {
     let change = leader.isr_change(MonoMs(now), LAG_MS, may_shrink)?;
     Some(change.isr.iter().map(|(node, _)| node.0).collect())
 }
 
 #[test]
-fn r1_nothing_is_committed_before_every_member_has_fetched_in_this_epoch() {
+fn watermark_waits_until_every_isr_member_has_fetched_in_this_epoch() {
     let mut leader = leader(&[1, 2, 3]);
     assert_eq!(advance(&mut leader, 0, 12), None);
     fetched(&mut leader, 1, 2, 12, 12);
@@ -55,30 +55,30 @@ fn r1_nothing_is_committed_before_every_member_has_fetched_in_this_epoch() {
 }
 
 #[test]
-fn r2_who_is_about_to_join_is_waited_for_and_who_may_not_is_not() {
+fn watermark_waits_for_a_joining_follower_only_if_it_is_eligible() {
     let mut leader = leader(&[1, 2]);
     fetched(&mut leader, 1, 2, 20, 20);
     fetched(&mut leader, 1, 3, 20, 20);
     assert_eq!(advance(&mut leader, 1, 20), Some(20));
     fetched(&mut leader, 2, 2, 30, 30);
-    // Caught up a moment ago, and no member yet.
+    // Node 3 was caught up recently, but is not in the ISR yet.
     assert_eq!(advance(&mut leader, 2, 30), None);
     leader.set_may_join(NodeId(3), |epoch| epoch != Some(BrokerEpoch(70)));
     assert_eq!(advance(&mut leader, 2, 30), Some(30));
 }
 
 #[test]
-fn r2_it_stands_still_while_too_few_are_in_sync() {
+fn watermark_does_not_advance_below_min_isr() {
     let mut leader = leader(&[1]);
     assert!(!leader.has_enough_in_sync(MIN_ISR));
     assert_eq!(advance(&mut leader, 0, 20), None);
     assert!(leader.has_enough_in_sync(1));
-    // A partition cannot need more replicas than it has.
+    // The minimum ISR size is capped at the number of replicas.
     assert!(self::leader(&[1, 2, 3]).has_enough_in_sync(5));
 }
 
 #[test]
-fn r3_what_an_earlier_leader_told_may_be_more() {
+fn watermark_is_current_once_it_reaches_the_epoch_start() {
     let mut leader = leader(&[1, 2]);
     assert!(!leader.is_watermark_current());
     fetched(&mut leader, 1, 2, 9, 10);
@@ -88,30 +88,30 @@ fn r3_what_an_earlier_leader_told_may_be_more() {
     assert_eq!(advance(&mut leader, 1, 10), Some(10));
     assert!(leader.is_watermark_current());
     fetched(&mut leader, 2, 2, 9, 10);
-    assert_eq!(advance(&mut leader, 2, 10), None, "it never falls");
+    assert_eq!(advance(&mut leader, 2, 10), None, "the high watermark never decreases");
 }
 
 #[test]
-fn r4_a_follower_joins_once_it_has_all_that_counts() {
+fn follower_joins_the_isr_once_it_reaches_the_watermark() {
     let mut leader = leader(&[1, 2]);
     fetched(&mut leader, 1, 2, 20, 20);
     advance(&mut leader, 1, 20);
-    assert_eq!(asked(&mut leader, 1, false), None, "it has never fetched");
+    assert_eq!(asked(&mut leader, 1, false), None, "node 3 has never fetched");
     fetched(&mut leader, 1, 3, 19, 20);
-    assert_eq!(asked(&mut leader, 1, false), None, "below the watermark");
+    assert_eq!(asked(&mut leader, 1, false), None, "node 3 is below the high watermark");
     fetched(&mut leader, 2, 3, 20, 20);
     leader.set_may_join(NodeId(3), |_| false);
-    assert_eq!(asked(&mut leader, 2, false), None, "fenced");
+    assert_eq!(asked(&mut leader, 2, false), None, "node 3 is fenced");
     leader.set_may_join(NodeId(3), |_| true);
     assert!(leader.is_change_due());
     assert_eq!(asked(&mut leader, 2, false), Some(vec![1, 2, 3]));
-    assert_eq!(asked(&mut leader, 2, false), None, "one at a time");
-    assert!(!fetched(&mut leader, 2, 9, 20, 20), "no replica");
+    assert_eq!(asked(&mut leader, 2, false), None, "only one change at a time");
+    assert!(!fetched(&mut leader, 2, 9, 20, 20), "node 9 is not a replica");
 }
 
 #[test]
-fn r4_not_before_it_has_what_came_before_this_epoch() {
-    // The watermark is 8, and an earlier leader may have committed up to 10.
+fn follower_does_not_join_the_isr_before_reaching_the_epoch_start() {
+    // The high watermark is 8, but an earlier leader may have committed up to 10.
     let mut leader = leader(&[1]);
     fetched(&mut leader, 1, 3, 9, 12);
     assert_eq!(asked(&mut leader, 1, false), None);
@@ -120,20 +120,20 @@ fn r4_not_before_it_has_what_came_before_this_epoch() {
 }
 
 #[test]
-fn r5_who_falls_behind_leaves() {
+fn lagging_follower_is_removed_from_the_isr() {
     let mut leader = leader(&[1, 2, 3]);
     fetched(&mut leader, 50, 2, 12, 12);
     fetched(&mut leader, 50, 3, 11, 12);
-    assert_eq!(asked(&mut leader, 100, true), None, "it had its time since the leader began");
-    // It never has everything, and has what there was when it last asked.
+    assert_eq!(asked(&mut leader, 100, true), None, "the lag is measured from the start of the leadership");
+    // Node 2 never reaches the log end, but always has what the leader had at its previous fetch.
     fetched(&mut leader, 90, 2, 12, 20);
     fetched(&mut leader, 140, 2, 20, 30);
-    assert_eq!(asked(&mut leader, 150, false), None, "it is looked at now and then");
+    assert_eq!(asked(&mut leader, 150, false), None, "the ISR shrinks only in the periodic check");
     assert_eq!(asked(&mut leader, 150, true), Some(vec![1, 2]));
 }
 
 #[test]
-fn r10_who_is_asked_for_counts_and_who_is_to_go_counts_until_then() {
+fn watermark_waits_for_a_proposed_member_until_the_change_is_resolved() {
     let mut leader = leader(&[1, 2]);
     fetched(&mut leader, 1, 2, 20, 20);
     fetched(&mut leader, 1, 3, 20, 20);
@@ -141,14 +141,14 @@ fn r10_who_is_asked_for_counts_and_who_is_to_go_counts_until_then() {
     assert_eq!(asked(&mut leader, 1, false), Some(vec![1, 2, 3]));
     leader.set_may_join(NodeId(3), |_| false);
     fetched(&mut leader, 500, 2, 30, 30);
-    assert_eq!(advance(&mut leader, 500, 30), None, "node 3 may be a member by now");
+    assert_eq!(advance(&mut leader, 500, 30), None, "node 3 may already be in the ISR");
     leader.follow(assignment(1, &[1, 2]), MonoMs(500));
     assert_eq!(advance(&mut leader, 500, 30), Some(30));
 }
 
 #[test]
-fn r11_r12_answers_count_for_what_was_asked() {
-    let change = |leader: &mut Leader| leader.isr_change(MonoMs(2), LAG_MS, false).expect("due");
+fn isr_response_applies_only_to_the_state_that_was_sent() {
+    let change = |leader: &mut Leader| leader.isr_change(MonoMs(2), LAG_MS, false).expect("a change is due");
     let joining = || {
         let mut leader = leader(&[1, 2]);
         fetched(&mut leader, 1, 2, 20, 20);
@@ -156,21 +156,22 @@ fn r11_r12_answers_count_for_what_was_asked() {
         leader
     };
     let asked = (LeaderEpoch(5), 0);
-    // Done.
+    // The change is accepted.
     let mut leader = joining();
     change(&mut leader);
     let done = Assignment { replicas: Vec::new(), ..assignment(1, &[1, 2, 3]) };
     assert!(!leader.isr_answered(asked, Ok(done), MonoMs(2)));
     assert_eq!(leader.isr(), nodes(&[1, 2, 3]));
-    // Refused: back to the committed one, and it may be asked for again.
+    // The change is rejected. The leader returns to the committed ISR and may propose the change again.
     let mut leader = joining();
     change(&mut leader);
     assert!(!leader.isr_answered(asked, Err(ErrorCode::IneligibleReplica), MonoMs(2)));
     assert_eq!(change(&mut leader).isr.len(), 3);
-    // Only the metadata can help.
+    // After this error, the leader waits for new metadata.
     assert!(!leader.isr_answered(asked, Err(ErrorCode::FencedLeaderEpoch), MonoMs(2)));
     assert_eq!(leader.isr_change(MonoMs(2), LAG_MS, false), None);
-    // It may pass. Another process that has come in a follower's place is not the one that was in sync.
+    // A transient error is retried with the original broker epochs, because a restarted follower is not the
+    // process that was in sync.
     let mut leader = joining();
     let first = change(&mut leader);
     assert!(leader.isr_answered(asked, Err(ErrorCode::RequestTimedOut), MonoMs(2)));
@@ -183,7 +184,7 @@ fn r11_r12_answers_count_for_what_was_asked() {
     };
     assert!(leader.fetched(MonoMs(2), restarted, Offset(20)));
     assert_eq!(change(&mut leader), first);
-    // Late.
+    // A late response is ignored.
     leader.follow(assignment(4, &[1]), MonoMs(3));
     leader.isr_answered(asked, Ok(assignment(1, &[1, 2, 3])), MonoMs(3));
     assert_eq!(leader.isr(), nodes(&[1]));

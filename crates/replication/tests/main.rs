@@ -1,4 +1,5 @@
-//! Leaders and followers by their rules, as they were recorded, and all of them together under faults.
+//! Tests of leaders and followers: individually, against recorded Kafka traffic, and together in a fault
+//! simulation.
 
 mod followers;
 mod leaders;

@@ -1,15 +1,15 @@
-//! A broker's copy of the partition, as a plain list: a record is the epoch that it was written in.
+//! A model of a replica's log as a plain list, in which each record is just the epoch that it was written in.
 
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 
-/// The log with what is known of its epochs.
+/// A log and its leader epoch cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ModelLog {
     /// The epoch of each record.
     pub(crate) records: Vec<i32>,
-    /// Where each epoch begins.
+    /// The start offset of each epoch.
     pub(crate) epochs: Vec<(LeaderEpoch, Offset)>,
-    /// So many records survive a power cut.
+    /// The number of records that would survive a power loss.
     pub(crate) durable: usize,
 }
 
@@ -18,7 +18,7 @@ impl ModelLog {
         Offset(self.records.len() as i64)
     }
 
-    /// An epoch begins at the end, with or without a record.
+    /// Starts an epoch at the log end offset, even if no record follows.
     pub(crate) fn begin_epoch(&mut self, epoch: LeaderEpoch) {
         if self.epochs.last().is_none_or(|(last, _)| *last < epoch) {
             self.epochs.push((epoch, self.end()));
@@ -37,7 +37,8 @@ impl ModelLog {
         self.epochs.retain(|(_, start)| *start < end);
     }
 
-    /// What a leader answers of an epoch (R25).
+    /// Returns what a leader reports for `epoch`: the largest epoch that is at most `epoch`, and its end
+    /// offset.
     pub(crate) fn end_of_epoch(&self, epoch: i32) -> (LeaderEpoch, Offset) {
         let above = self.epochs.partition_point(|(known, _)| known.0 <= epoch);
         let end = self.epochs.get(above).map_or(self.end(), |(_, start)| *start);

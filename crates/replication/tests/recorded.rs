@@ -1,5 +1,6 @@
-//! A Klamm broker and Kafka's brokers copy from one another, as it was recorded: the follower asks for the same and ends with
-//! the same log; the leader asks for the same members in sync, and by then all has been committed that it told of.
+//! Replays recorded replication traffic between a Klamm broker and Kafka brokers. The follower must send the
+//! same requests and end with the same log. The leader must propose the same ISR changes, and must have
+//! committed every high watermark by the time that the recording reports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +18,14 @@ use klamm_replication::session::{Session, SessionRequest};
 
 /// `replica.lag.time.max.ms` of the recorded broker.
 const LAG_MS: u64 = 1_500;
-/// What was produced to each partition, a batch each.
+/// The number of records that were produced to each partition, one per batch.
 const RECORDS: Offset = Offset(6);
 
 type Key = (TopicId, PartitionIndex);
-/// The leader's epoch, the log's end and its last epoch.
+/// The leader epoch, the log end offset and the last fetched epoch.
 type Want = (i32, i64, i32);
 
-/// Fetches of partitions, with their answers.
+/// The recorded fetches of ordinary partitions, with their responses.
 fn fetches() -> impl Iterator<Item = (Exchange, FetchRequest, FetchResponse)> {
     let fetch =
         |exchange: Exchange| exchange.decode().map(|(request, response)| (exchange, request, response));
@@ -49,9 +50,9 @@ fn answered(response: &FetchResponse) -> impl Iterator<Item = (Key, &PartitionDa
 }
 
 #[test]
-fn a_follower_copies_what_kafkas_leaders_sent() {
+fn follower_replays_recorded_fetches_from_kafka_leaders() {
     let mut sessions: BTreeMap<u16, Session<Key, Want>> = BTreeMap::new();
-    // Of each leader, what is copied from it.
+    // For each leader, the partitions that are replicated from it.
     let mut copies: BTreeMap<u16, BTreeMap<Key, Want>> = BTreeMap::new();
     for (exchange, request, response) in fetches().filter(|(exchange, ..)| exchange.is_by_klamm()) {
         let session = sessions.entry(exchange.port).or_default();
@@ -61,16 +62,17 @@ fn a_follower_copies_what_kafkas_leaders_sent() {
         };
         let told: Vec<_> = asked(&request).map(|(key, partition)| (key, want(partition))).collect();
         for (key, want) in &told {
-            // It begins where it was asked for first; the leader's epoch comes from the metadata.
+            // The position starts at the first recorded fetch. The leader epoch comes from the metadata.
             copied.entry(*key).or_insert(*want).0 = want.0;
         }
-        assert!(request.forgotten_topics_data.is_empty(), "nothing moves away");
-        let (session_id, epoch) = (request.session_id, request.session_epoch);
+        assert!(request.forgotten_topics_data.is_empty(), "no partition leaves the session");
+        let session_id = request.session_id;
+        let epoch = request.session_epoch;
         let expected = SessionRequest { session_id, epoch, wanted: told, forgotten: Vec::new() };
         assert_eq!(session.request(copied.clone()), expected);
         session.answered(response.session_id);
         for (key, data) in answered(&response) {
-            let (leader_epoch, end, last_epoch) = copied.get_mut(&key).expect("it was asked for");
+            let (leader_epoch, end, last_epoch) = copied.get_mut(&key).expect("a requested partition");
             let records = data.records.as_ref().and_then(|records| records.as_inline()).cloned();
             let records = records.unwrap_or_default();
             let answer = Answer {
@@ -83,13 +85,14 @@ fn a_follower_copies_what_kafkas_leaders_sent() {
             let batches =
                 match follow(asked, OwnLog { epochs: &[], start: Offset(0), end: Offset(*end) }, &answer) {
                     Ok(Step::Append(batches)) => batches,
-                    // The leader does not know yet that it is one.
+                    // The broker does not know yet that it is the leader.
                     Ok(Step::Wait) => continue,
                     other => panic!("{other:?}"),
                 };
             for scanned in scan_batches(&batches) {
                 let Ok(Scanned::Batch(batch)) = scanned else { panic!("{scanned:?}") };
-                (*end, *last_epoch) = (batch.header.next_offset().0, batch.header.leader_epoch.0);
+                *end = batch.header.next_offset().0;
+                *last_epoch = batch.header.leader_epoch.0;
             }
         }
     }
@@ -97,7 +100,7 @@ fn a_follower_copies_what_kafkas_leaders_sent() {
     assert!(!ends.is_empty() && ends.iter().all(|end| *end == RECORDS.0), "{ends:?}");
 }
 
-/// What passed a leader's connections.
+/// A message on one of the leader's connections.
 enum Event {
     Fetch(FetchRequest),
     Fetched(FetchResponse),
@@ -126,7 +129,7 @@ fn nodes(ids: &[i32]) -> Vec<NodeId> {
 }
 
 #[test]
-fn a_leader_asks_for_those_of_kafkas_followers_that_are_in_sync() {
+fn leader_proposes_the_recorded_isr_changes_for_kafka_followers() {
     let state = |partition_epoch, isr: &[i32]| Assignment {
         leader_epoch: LeaderEpoch(0),
         partition_epoch,
@@ -134,7 +137,7 @@ fn a_leader_asks_for_those_of_kafkas_followers_that_are_in_sync() {
         isr: nodes(isr),
     };
     let events = events();
-    // All were in sync before the first change.
+    // All replicas were in sync before the first change.
     let mut of_fetches = BTreeSet::from([KLAMM]);
     let mut epochs = Vec::new();
     for (_, event) in &events {
@@ -147,18 +150,21 @@ fn a_leader_asks_for_those_of_kafkas_followers_that_are_in_sync() {
     let all: Vec<i32> = of_fetches.into_iter().collect();
     let first = Assignment { replicas: nodes(&all), ..state(epochs[0], &all) };
     let mut leader = Leader::new(NodeId(KLAMM), first, Offset(0), Offset(0), MonoMs(events[0].0 / 1_000));
-    let (mut end, mut watermark) = (Offset(0), Offset(0));
+    let mut end = Offset(0);
+    let mut watermark = Offset(0);
     let mut positions: BTreeMap<i32, (Offset, Offset)> = BTreeMap::new();
     for (at, event) in events {
         let now = MonoMs(at / 1_000);
         match event {
             Event::Fetch(request) => {
-                let (node, epoch) = (request.replica_state.replica_id, request.replica_state.replica_epoch);
-                // What a session does not name is where it was.
+                let node = request.replica_state.replica_id;
+                let epoch = request.replica_state.replica_epoch;
+                // A partition that an incremental fetch does not list keeps its position.
                 let named = asked(&request).map(|(_, asked)| (asked.fetch_offset, asked.log_start_offset));
                 positions.extend(named.map(|(at, start)| (node, (Offset(at), Offset(start)))));
                 let (offset, log_start) = positions[&node];
-                let (node, broker_epoch) = (NodeId(node), BrokerEpoch(epoch));
+                let node = NodeId(node);
+                let broker_epoch = BrokerEpoch(epoch);
                 end = end.max(offset);
                 let fetch = ReplicaFetch { node, broker_epoch, offset, log_start, may_join: true };
                 assert!(leader.fetched(now, fetch, end));
@@ -186,5 +192,5 @@ fn a_leader_asks_for_those_of_kafkas_followers_that_are_in_sync() {
         }
         watermark = leader.advance(now, end, end, 1, LAG_MS).unwrap_or(watermark);
     }
-    assert_eq!((watermark, epochs.len()), (RECORDS, 2), "the ISR was to shrink and to grow");
+    assert_eq!((watermark, epochs.len()), (RECORDS, 2), "expected one ISR shrink and one expansion");
 }

@@ -1,9 +1,9 @@
-//! One partition on three brokers under faults: kills, power cuts, disks that come back empty, clean stops, brokers that
-//! are taken for dead and live, answers that come late, metadata that comes at its own pace. The logs are models; leaders,
-//! followers and the controller are the real ones.
+//! A simulation of one partition on three brokers. It injects kills, power losses, disks that come back
+//! empty, clean shutdowns, fencing of brokers that are still alive, late responses and delayed metadata. The
+//! logs are models, while the leader, follower and controller logic is the real code.
 //!
-//! A record is known by its offset and the epoch that it was written in. One seed, one history;
-//! `KLAMM_REPLICATION_SEEDS` has more of them tried.
+//! A record is identified by its offset and the epoch that it was written in. Each seed gives one
+//! deterministic run, and `KLAMM_REPLICATION_SEEDS` sets the number of seeds.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,21 +31,22 @@ const STEPS: usize = 1_500;
 const LAG_MS: u64 = 50;
 const MIN_ISR: usize = 2;
 
-/// What is left out, to see that the simulation would notice.
+/// A bug that is injected on purpose, to check that the simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sabotage {
     None,
-    /// The leader counts what it has not flushed.
+    /// The leader counts records that it has not flushed.
     CountsUnflushed,
-    /// Answers count for whatever the follower is by now (R15).
+    /// A follower applies a fetch response even though its position or leader epoch has changed since the
+    /// request.
     TakesLateAnswers,
-    /// Followers are taken for whatever process the metadata has (R4).
+    /// The leader ignores the followers' broker epochs.
     IgnoresIncarnations,
-    /// Followers are known from an earlier epoch (R1).
+    /// The leader keeps the followers' positions from an earlier leader epoch.
     RemembersFollowers,
-    /// Who fetches joins, however far behind it is (R4).
+    /// Every follower that fetches joins the ISR, however much it lags.
     JoinsWhoIsBehind,
-    /// An ISR that may have been granted is not counted with (R2).
+    /// The leader forgets a proposed ISR that the controller may have accepted.
     ForgetsProposals,
 }
 
@@ -68,11 +69,11 @@ impl Random {
 struct Broker {
     is_alive: bool,
     epoch: BrokerEpoch,
-    /// What only its page cache had is gone, and it has not registered since.
+    /// Whether the broker has lost unflushed records and has not registered since.
     is_torn: bool,
     log: ModelLog,
     watermark: i64,
-    /// The image that it acts by.
+    /// The index of the latest image that the broker has applied.
     seen: usize,
     leader: Option<Leader>,
     last_fetches: BTreeMap<NodeId, ReplicaFetch>,
@@ -80,9 +81,10 @@ struct Broker {
 }
 
 struct World {
-    /// Followers flush before they ask, as with `klamm.durability=flushed`; Kafka's do not.
+    /// Whether followers flush before they fetch, as with `klamm.durability=flushed`. Kafka's followers do
+    /// not.
     flushes: bool,
-    /// A broker that seldom fetches; some histories have none.
+    /// The index of a broker that rarely fetches. Some runs have no such broker.
     slow: usize,
     random: Random,
     sabotage: Sabotage,
@@ -90,10 +92,10 @@ struct World {
     controller: Controller,
     next_offset: Offset,
     topic: TopicId,
-    /// What brokers come to see, one after the other.
+    /// The metadata images, in the order in which brokers receive them.
     images: Vec<MetadataImage>,
     brokers: [Broker; NODES],
-    /// What some leader has called committed.
+    /// The records that any leader has considered committed.
     committed: Vec<i32>,
 }
 
@@ -134,7 +136,7 @@ impl World {
         let command = CreateTopics { topics: vec![topic], validate_only: false };
         let ControllerReply::CreateTopics(created) = this.decide(ControllerCommand::CreateTopics(command))
         else {
-            panic!("another answer")
+            panic!("unexpected reply to CreateTopics")
         };
         this.topic = created[0].1.as_ref().expect("a topic").id;
         this.images.drain(..this.images.len() - 1);
@@ -186,8 +188,8 @@ impl World {
         BrokerIdentity { node: id(at), epoch: self.brokers[at].epoch }
     }
 
-    /// A process begins. It acts by no image before the one that knows it: by earlier ones it would lead what others lead by
-    /// now.
+    /// Registers a new broker process. It skips all images from before its registration, because they could
+    /// make it lead a partition that another broker has taken over.
     fn register(&mut self, at: usize, was_clean: bool) {
         let node = NodeRegistration {
             node: id(at),
@@ -208,21 +210,24 @@ impl World {
         let ControllerReply::RegisterBroker(Ok(epoch)) = reply else { panic!("{reply:?}") };
         let seen = self.images.len() - 1;
         let broker = &mut self.brokers[at];
-        (broker.epoch, broker.is_alive, broker.is_torn, broker.seen) = (epoch, true, false, seen);
+        broker.epoch = epoch;
+        broker.is_alive = true;
+        broker.is_torn = false;
+        broker.seen = seen;
         self.decide(ControllerCommand::UnfenceBroker(self.identity(at)));
     }
 
     fn partition<'a>(&self, image: &'a MetadataImage) -> &'a PartitionImage {
-        image.partition(self.topic, PartitionIndex(0)).expect("the only one")
+        image.partition(self.topic, PartitionIndex(0)).expect("the partition exists")
     }
 
     fn latest(&self) -> &PartitionImage {
-        self.partition(self.images.last().expect("the first"))
+        self.partition(self.images.last().expect("there is at least one image"))
     }
 
     fn is_fenced(&self, at: usize) -> bool {
-        let image = self.images.last().expect("the first");
-        image.broker(id(at)).expect("it registered").is_fenced
+        let image = self.images.last().expect("there is at least one image");
+        image.broker(id(at)).expect("the broker is registered").is_fenced
     }
 
     // Brokers and their logs.
@@ -252,17 +257,21 @@ impl World {
         broker.watermark = to.0;
         for (offset, epoch) in broker.log.records[..to.0 as usize].iter().enumerate() {
             match self.committed.get(offset) {
-                Some(known) => assert_eq!(known, epoch, "offset {offset} is committed twice"),
+                Some(known) => {
+                    assert_eq!(known, epoch, "offset {offset} was committed with two different records")
+                }
                 None => self.committed.push(*epoch),
             }
         }
     }
 
-    /// A follower asks whom it takes for the leader; the answer comes later, or never.
+    /// Makes a follower fetch from the broker that it considers the leader. The response is handled later, or
+    /// never.
     fn fetch(&mut self) {
         let at = self.random.node();
         let seen = self.partition(&self.images[self.brokers[at].seen]);
-        let (to, leader_epoch) = (seen.leader, seen.leader_epoch);
+        let to = seen.leader;
+        let leader_epoch = seen.leader_epoch;
         let is_slow = at == self.slow && self.random.below(8) > 0;
         if is_slow || to.0 < 0 || to == id(at) || !self.brokers[at].is_alive {
             return;
@@ -318,7 +327,8 @@ impl World {
     fn take_answer(&mut self) {
         let at = self.random.node();
         let seen = self.partition(&self.images[self.brokers[at].seen]);
-        let (epoch, leads) = (seen.leader_epoch, seen.leader == id(at));
+        let epoch = seen.leader_epoch;
+        let leads = seen.leader == id(at);
         let broker = &mut self.brokers[at];
         let Some((asked, answer, watermark)) = broker.answer.take().filter(|_| broker.is_alive) else {
             return;
@@ -328,10 +338,10 @@ impl World {
             return;
         }
         let own = OwnLog { epochs: &broker.log.epochs, start: Offset(0), end: broker.log.end() };
-        match follow(asked, own, &answer).expect("a real leader's answer") {
+        match follow(asked, own, &answer).expect("a valid response") {
             Step::Append(batches) => {
                 for scanned in scan_batches(&batches) {
-                    let Ok(Scanned::Batch(batch)) = scanned else { panic!("a whole batch") };
+                    let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch") };
                     broker.log.append(batch.header.leader_epoch.0);
                 }
             }
@@ -345,7 +355,7 @@ impl World {
         let at = self.random.node();
         let unseen = (self.images.len() - 1 - self.brokers[at].seen) as u64;
         if self.brokers[at].is_alive && unseen > 0 {
-            // Records come in batches: what is between may never be seen.
+            // Metadata records arrive in batches, so a broker can skip intermediate images.
             self.brokers[at].seen += 1 + self.random.below(unseen) as usize;
             self.take_role(at);
         }
@@ -360,7 +370,8 @@ impl World {
             replicas: partition.replicas.clone(),
             isr: partition.isr.clone(),
         };
-        let (now, remembers) = (MonoMs(self.now), self.sabotage == Sabotage::RemembersFollowers);
+        let now = MonoMs(self.now);
+        let remembers = self.sabotage == Sabotage::RemembersFollowers;
         let mut known = self.brokers[at].leader.take();
         if partition.leader != id(at) {
             return;
@@ -376,7 +387,8 @@ impl World {
         }
         let broker = &mut self.brokers[at];
         broker.log.begin_epoch(partition.leader_epoch);
-        let (end, watermark) = (broker.log.end(), Offset(broker.watermark));
+        let end = broker.log.end();
+        let watermark = Offset(broker.watermark);
         let mut leader = Leader::new(id(at), assignment, end, watermark, now);
         if remembers {
             broker.last_fetches.values().for_each(|fetch| assert!(leader.fetched(now, *fetch, end)));
@@ -384,10 +396,11 @@ impl World {
         broker.leader = Some(leader);
     }
 
-    /// A leader asks for another ISR; the answer may get lost.
+    /// Makes a leader request an ISR change. The response may be lost.
     fn change_isr(&mut self) {
         let at = self.random.node();
-        let (now, may_shrink) = (MonoMs(self.now), self.random.below(2) == 0);
+        let now = MonoMs(self.now);
+        let may_shrink = self.random.below(2) == 0;
         let Some(leader) = &mut self.brokers[at].leader else { return };
         let Some(mut change) = leader.isr_change(now, LAG_MS, may_shrink) else { return };
         if self.sabotage == Sabotage::JoinsWhoIsBehind {
@@ -401,7 +414,11 @@ impl World {
             answer = Err(if forgets { ErrorCode::IneligibleReplica } else { ErrorCode::RequestTimedOut });
         }
         let asked = (change.leader_epoch, change.partition_epoch);
-        self.brokers[at].leader.as_mut().expect("it asked").isr_answered(asked, answer, now);
+        self.brokers[at]
+            .leader
+            .as_mut()
+            .expect("the broker is still the leader")
+            .isr_answered(asked, answer, now);
     }
 
     fn ask_controller(&mut self, at: usize, change: &IsrChange) -> Result<Assignment, ErrorCode> {
@@ -445,7 +462,8 @@ impl World {
         let is_power_cut = self.random.below(2) == 0;
         let comes_back_empty = self.random.below(8) == 0;
         if comes_back_empty || is_power_cut && !self.flushes {
-            // What only its page cache had goes, or all: another one must have it.
+            // The broker loses its unflushed records or its whole log, so another live replica must have
+            // them.
             let has = |node: &NodeId| *node != id(at) && self.brokers[node.0 as usize].is_alive;
             if !self.latest().isr.iter().any(has) {
                 return;
@@ -461,12 +479,12 @@ impl World {
             self.brokers[at].watermark = self.brokers[at].watermark.min(self.brokers[at].log.end().0);
         }
         if self.is_fenced(at) && self.random.below(2) == 0 {
-            // It is back before anybody has missed it.
+            // The broker restarts immediately.
             self.come_back_as_new(at);
         }
     }
 
-    /// It hands over what it leads, flushes, goes, and comes back.
+    /// Restarts a broker cleanly: it hands over its leadership, flushes, stops and registers again.
     fn stop_cleanly(&mut self) {
         let at = self.random.node();
         if !self.brokers[at].is_alive || self.is_fenced(at) {
@@ -480,7 +498,7 @@ impl World {
         self.take_role(at);
     }
 
-    /// The controller has not heard of it; it may well be alive.
+    /// Fences a broker whose heartbeats the controller has missed. The broker may still be alive.
     fn fence(&mut self) {
         let at = self.random.node();
         if !self.brokers[at].is_alive || self.random.below(4) == 0 {
@@ -488,7 +506,7 @@ impl World {
         }
     }
 
-    /// A dead one that is known to be dead begins again, and one that was taken for dead is heard again.
+    /// Recovers a fenced broker, by restarting it if it is dead and by unfencing it if it is alive.
     fn come_back(&mut self) {
         let at = self.random.node();
         if !self.is_fenced(at) {
@@ -506,15 +524,18 @@ impl World {
         self.take_role(at);
     }
 
-    // What always holds, and what holds in the end.
+    // Invariants and final convergence.
 
-    /// Who is in sync, or eligible to lead, has everything that is committed.
+    /// Checks that every member of the ISR and the ELR has all committed records.
     fn check(&self) {
         let partition = self.latest();
         for member in partition.isr.iter().chain(&partition.elr) {
             let broker = &self.brokers[member.0 as usize];
             let has_all = broker.log.records.starts_with(&self.committed);
-            assert!(has_all || broker.is_torn, "node {member} may lead and lacks what is committed");
+            assert!(
+                has_all || broker.is_torn,
+                "node {member} is eligible to lead but lacks committed records"
+            );
         }
     }
 
@@ -541,7 +562,7 @@ impl World {
                 return;
             }
         }
-        panic!("they do not come together: {:?}", self.latest());
+        panic!("the replicas did not converge: {:?}", self.latest());
     }
 }
 
@@ -554,14 +575,14 @@ fn is_fine(seed: u64, sabotage: Sabotage) -> bool {
 }
 
 #[test]
-fn r15_what_is_committed_stays_in_every_history() {
+fn committed_records_survive_in_every_run() {
     for seed in 1..=seeds() {
         assert!(is_fine(seed, Sabotage::None), "seed {seed}");
     }
 }
 
 #[test]
-fn each_rule_is_needed() {
+fn simulation_detects_each_injected_bug() {
     use Sabotage::*;
     let quiet = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));

@@ -1,6 +1,7 @@
-//! `cargo xtask`: what a developer runs beside cargo itself.
+//! `cargo xtask`: development commands that cargo does not provide.
 //!
-//! Nothing here is part of the product. Each command lives in a module of its own; this file only parses.
+//! None of this is part of the product. Each command has its own module, and this file only parses the
+//! arguments.
 
 mod generate;
 mod package;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 #[derive(Parser)]
-#[command(about = "Chores of the Klamm workspace")]
+#[command(about = "Development tasks for the Klamm workspace")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -21,13 +22,13 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Write the message code from crates/protocol/schema
+    /// Generate the message code from crates/protocol/schema
     Gen {
-        /// Only say what is out of date
+        /// Only report the files that are out of date
         #[arg(long)]
         check: bool,
     },
-    /// Write what people install: a .tar.gz, a .deb and a container image
+    /// Build the release packages: a .tar.gz, a .deb and a container image
     Package {
         /// Package this binary instead of building a static one
         #[arg(long, value_name = "FILE")]
@@ -36,7 +37,7 @@ enum Command {
         #[arg(long, value_name = "FOLDER")]
         to: Option<PathBuf>,
     },
-    /// Check the rules of style that no compiler knows
+    /// Check the style rules that the compiler and clippy cannot check
     Tidy,
     /// Run the tests and print one summary
     Test(test_command::Options),
@@ -56,5 +57,9 @@ fn main() -> Result<ExitCode> {
 
 fn workspace_root() -> PathBuf {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR"));
-    crates.ancestors().nth(2).map(Path::to_path_buf).expect("xtask lies two folders below the root")
+    crates
+        .ancestors()
+        .nth(2)
+        .map(Path::to_path_buf)
+        .expect("xtask is two directories below the workspace root")
 }
