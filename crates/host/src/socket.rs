@@ -1,6 +1,6 @@
-//! Real sockets: vectored sends, `sendfile` for log regions.
+//! Real TCP sockets, with vectored sends and `sendfile` for log regions.
 //!
-//! What only Linux has sits here, with a copying fallback elsewhere.
+//! The Linux-specific socket code is in this module. Other platforms fall back to copying.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -22,26 +22,26 @@ use tokio::net::TcpSocket;
 use crate::out_queue::{OutPart, OutQueue};
 use crate::transport::{CONNECT_MS_MAX, Interest, Listener, Sent, Transport};
 
-/// How many byte parts one system call takes at most.
+/// The maximum number of in-memory parts that one system call sends.
 const IO_SLICES_MAX: usize = 64;
-/// A region that no file descriptor stands for is copied in pieces of this size.
+/// A region without a file descriptor is copied in chunks of this size.
 const COPY_BYTES_MAX: usize = 256 * 1024;
 const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
 
-/// A TCP port, on one address or on several.
+/// A TCP listener on one port of one or more addresses.
 pub struct TcpListener {
-    /// Until it listens.
+    /// The sockets that are bound but not listening yet.
     bound: Vec<TcpSocket>,
     listening: Vec<tokio::net::TcpListener>,
     address: SocketAddr,
 }
 
 impl TcpListener {
-    /// Connections that wait to be accepted (Kafka's `socket.listen.backlog.size` is 50;
-    /// a higher number costs nothing and survives a storm of reconnects).
+    /// The maximum number of connections waiting to be accepted. Kafka's `socket.listen.backlog.size` is 50,
+    /// but a higher number costs nothing and absorbs a reconnect storm.
     const BACKLOG: u32 = 1_024;
 
-    /// Every interface, by IPv6 and IPv4 where the machine has both.
+    /// Binds to all interfaces, on both IPv6 and IPv4 if the machine supports both.
     pub(super) fn bind_everywhere(port: u16) -> io::Result<Self> {
         let both = bound((Ipv6Addr::UNSPECIFIED, port).into());
         let socket = match both {
@@ -51,12 +51,12 @@ impl TcpListener {
         Self::of(vec![socket])
     }
 
-    /// The addresses of a name, as far as this machine has them: clients may try any of them first.
+    /// Binds to each of `addresses` that is local to this machine, because clients may try any of them first.
     pub(super) fn bind(addresses: &[IpAddr], mut port: u16) -> io::Result<Self> {
         let mut sockets = Vec::new();
         let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         let mut addresses = addresses.to_vec();
-        // What is told to people begins with the one that they know.
+        // Put IPv4 first, because the first address is the one shown to users.
         addresses.sort_by_key(IpAddr::is_ipv6);
         addresses.dedup();
         let is_any_port = port == 0;
@@ -66,7 +66,7 @@ impl TcpListener {
                     port = socket.local_addr()?.port();
                     sockets.push(socket);
                 }
-                // The port that the first address drew is somebody else's on this one.
+                // The ephemeral port assigned for the first address is in use on this one.
                 Err(error) if is_taken(&error) && is_any_port => {}
                 Err(error) if is_taken(&error) => return Err(error),
                 Err(error) => failure = error,
@@ -81,18 +81,19 @@ impl TcpListener {
     }
 }
 
-/// A socket for an address of its family. Every connection that it accepts inherits what is set here.
+/// Creates a socket of the address's family. Accepted connections inherit the options that are set here.
 fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // Peers that vanished are found out.
+    // Keepalive detects peers that have vanished.
     socket.set_keepalive(true)?;
     Ok(socket)
 }
 
-/// A socket that has the address to itself, also as long as nobody listens on it.
+/// Binds a socket exclusively, so that the address stays reserved even before the socket listens.
 fn bound(address: SocketAddr) -> io::Result<TcpSocket> {
     match bound_with(address, false) {
-        // Connections that were closed lately are no reason to wait: Linux counts them unless the address may be reused.
+        // On Linux, recently closed connections block the address unless `SO_REUSEADDR` is set, so retry with
+        // it.
         Err(error) if is_taken(&error) => bound_with(address, true),
         bound => bound,
     }
@@ -102,11 +103,12 @@ fn bound_with(address: SocketAddr, may_reuse: bool) -> io::Result<TcpSocket> {
     let socket = socket_for(address)?;
     socket.set_reuseaddr(may_reuse)?;
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
-        // Whatever the machine's default is.
+        // Accept IPv4 too, regardless of the system default.
         rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
     }
     socket.bind(address)?;
-    // Some kernels then let nobody else bind it; others look at what it was bound with.
+    // On some kernels this prevents other sockets from binding the address. Others use the value at bind
+    // time.
     socket.set_reuseaddr(false)?;
     Ok(socket)
 }
@@ -136,7 +138,7 @@ impl Listener for TcpListener {
             accepted.into_iter().find(Poll::is_ready).unwrap_or(Poll::Pending)
         })
         .await?;
-        // An IPv4 client of a socket for both is one.
+        // Report an IPv4 client of a dual-stack socket with its IPv4 address.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         Ok((TcpTransport::of(stream), peer))
     }
@@ -146,7 +148,7 @@ impl Listener for TcpListener {
 pub struct TcpTransport(tokio::net::TcpStream);
 
 impl TcpTransport {
-    /// A pair of local sockets, which take all calls that a transport makes.
+    /// Creates a pair of Unix sockets, which support every call that a transport makes.
     pub(super) fn pair() -> io::Result<(Self, Self)> {
         let (one, other) = std::os::unix::net::UnixStream::pair()?;
         let [one, other] = [one, other].map(|end| {
@@ -156,7 +158,7 @@ impl TcpTransport {
         Ok((one?, other?))
     }
 
-    /// Connects to the first address that takes the connection.
+    /// Connects to the first address that accepts the connection.
     pub(super) async fn connect(addresses: &[IpAddr], port: u16) -> io::Result<Self> {
         let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for ip in addresses {
@@ -171,7 +173,7 @@ impl TcpTransport {
     }
 
     fn of(stream: tokio::net::TcpStream) -> Self {
-        // A peer that is already gone shows at the first read.
+        // If the peer is already gone, the first read reports it.
         let _ = stream.set_nodelay(true);
         Self(stream)
     }
@@ -179,7 +181,7 @@ impl TcpTransport {
 
 async fn connected(address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
     let stream = socket_for(address)?.connect(address).await?;
-    // Where nobody listens on this machine, a socket that draws the very port connects to itself.
+    // If nothing listens on a local port, a socket that is assigned that same port connects to itself.
     if stream.local_addr()? == address {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
@@ -188,9 +190,9 @@ async fn connected(address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
 
 impl Transport for TcpTransport {
     fn try_read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
-        // A read that does not fill the room has emptied the socket: tokio then waits for the next event, and the
-        // system call that would only say so is not made. This poll wakes nobody: whoever waits, waits for `ready`; and
-        // where tokio wants the task to yield, the `select!` around that does.
+        // A read that does not fill the buffer has drained the socket. tokio then waits for the next event,
+        // which saves a system call that would only return `WouldBlock`. The no-op waker is safe because
+        // callers wait in `ready`. When tokio wants the task to yield, the `select!` around `ready` does so.
         let mut context = Context::from_waker(Waker::noop());
         match pin!(self.0.read_buf(into)).poll(&mut context) {
             Poll::Ready(result) => result,
@@ -223,7 +225,8 @@ impl Transport for TcpTransport {
     }
 
     async fn ready(&mut self, interest: Interest) -> io::Result<()> {
-        // tokio's `ready` would join a list of waiters each time; one task waits here, and for that these have a place.
+        // tokio's `ready` would join a waiter list on every call. Only one task waits here, so use the
+        // `poll_*_ready` methods, which have a dedicated waker slot.
         poll_fn(|context| {
             if interest.read
                 && let Poll::Ready(result) = self.0.poll_read_ready(context)
@@ -236,7 +239,7 @@ impl Transport for TcpTransport {
     }
 }
 
-/// One system call's worth from the front of the queue.
+/// Sends as much from the front of the queue as one system call takes.
 fn send_once(stream: &tokio::net::TcpStream, queue: &OutQueue, bytes_max: usize) -> io::Result<usize> {
     match queue.parts().next() {
         None => Ok(0),
@@ -250,13 +253,16 @@ fn send_once(stream: &tokio::net::TcpStream, queue: &OutQueue, bytes_max: usize)
         }
         Some(OutPart::Bytes(_)) => {
             let mut slices = [IoSlice::new(&[]); IO_SLICES_MAX];
-            let (mut used, mut room, mut is_followed_by_file) = (0, bytes_max, false);
+            let mut used = 0;
+            let mut room = bytes_max;
+            let mut is_followed_by_file = false;
             for part in queue.parts() {
                 match part {
                     OutPart::Bytes(bytes) if used < IO_SLICES_MAX && room > 0 => {
                         let count = bytes.len().min(room);
                         slices[used] = IoSlice::new(&bytes[..count]);
-                        (used, room) = (used + 1, room - count);
+                        used += 1;
+                        room -= count;
                     }
                     OutPart::Bytes(_) => break,
                     OutPart::File(_) => {
@@ -274,7 +280,7 @@ fn send_slices(stream: &tokio::net::TcpStream, slices: &[IoSlice<'_>], more: boo
     let mut flags = SEND_FLAGS;
     #[cfg(target_os = "linux")]
     if more {
-        // The response's header and the region behind it then share packets.
+        // This lets the response header share packets with the region that follows it.
         flags |= SendFlags::MORE;
     }
     #[cfg(not(target_os = "linux"))]
@@ -312,7 +318,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_call_sends_no_more_than_its_bytes_however_many_parts_wait() {
+    async fn try_send_respects_its_byte_limit_across_parts() {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         stream.writable().await.unwrap();
@@ -341,11 +347,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_is_connected_to_by_the_first_address_that_answers() {
-        let [closed, open] = ["127.0.0.2", "127.0.0.1"].map(|ip| ip.parse().unwrap());
-        let (mut listener, _nobody_else_listens) = loop {
+    async fn connect_uses_the_first_address_that_accepts() {
+        let closed: IpAddr = "127.0.0.2".parse().unwrap();
+        let open: IpAddr = "127.0.0.1".parse().unwrap();
+        let (mut listener, _reserved_port) = loop {
             let listener = TcpListener::bind(&[open], 0).unwrap();
-            // The port that one address draws may be taken on the other.
+            // The ephemeral port of one address may be in use on the other.
             if let Ok(other) = TcpListener::bind(&[closed], listener.address.port()) {
                 break (listener, other);
             }
@@ -360,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_for_everybody_takes_both_families_once_it_listens() {
+    async fn a_wildcard_listener_accepts_ipv4_and_ipv6_once_it_listens() {
         let mut listener = TcpListener::bind_everywhere(0).unwrap();
         let port = listener.local_address().unwrap().port();
         let here = |ip: IpAddr| SocketAddr::new(ip, port);
@@ -368,22 +375,22 @@ mod tests {
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         assert!(
             is_taken(&TcpListener::bind_everywhere(port).err().unwrap()),
-            "nobody else gets it meanwhile"
+            "the port is reserved before the socket listens"
         );
         listener.listen().unwrap();
         assert_eq!(peer_of(&mut listener, here(Ipv4Addr::LOCALHOST.into())).await, Ipv4Addr::LOCALHOST);
-        // Not every machine has the other family.
+        // Not every machine has IPv6.
         if std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
             assert_eq!(peer_of(&mut listener, here(Ipv6Addr::LOCALHOST.into())).await, Ipv6Addr::LOCALHOST);
         }
     }
 
     #[tokio::test]
-    async fn a_name_is_listened_to_on_every_address_of_this_machine() {
-        // As a hosts file may have it; the last one is nobody's here.
+    async fn bind_listens_on_every_local_address_of_a_name() {
+        // A hosts file could list these. The last one is not a local address.
         let addresses = ["127.0.0.2", "127.0.0.1", "192.0.2.1"].map(|ip| ip.parse().unwrap());
         let mut listener = loop {
-            // The port that one address draws may be taken on the other.
+            // The ephemeral port of one address may be in use on the other.
             let listener = TcpListener::bind(&addresses, 0).unwrap();
             if listener.bound.len() == 2 {
                 break listener;

@@ -1,4 +1,4 @@
-//! Sockets: ports that accept, and connections' bytes.
+//! The socket traits: listeners and non-blocking connections.
 
 use std::future::Future;
 use std::io;
@@ -8,60 +8,61 @@ use bytes::BytesMut;
 
 use crate::out_queue::OutQueue;
 
-/// So long an address may take to answer who connects to it, as Kafka's `socket.connection.setup.timeout.ms`; the
-/// system itself would try for minutes.
+/// The connect timeout for one address, like Kafka's `socket.connection.setup.timeout.ms`. The operating
+/// system alone would keep trying for minutes.
 pub(crate) const CONNECT_MS_MAX: u64 = 10_000;
 
-/// A port, which nobody can connect to until [`Listener::listen`].
+/// A bound port, which refuses connections until [`Listener::listen`] is called.
 pub trait Listener: Send + 'static {
-    /// What it accepts.
+    /// The type of accepted connections.
     type Transport: Transport;
-    /// The address it is bound to; differs from the one asked for where that had port 0.
+    /// The bound address. It differs from the requested one if that had port 0.
     fn local_address(&self) -> io::Result<SocketAddr>;
-    /// From here on the port can be connected to.
+    /// Starts accepting connections.
     fn listen(&mut self) -> io::Result<()>;
-    /// The next connection.
+    /// Waits for the next connection.
     fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Transport, SocketAddr)>> + Send;
 }
 
-/// One connection's bytes, without blocking.
+/// A non-blocking byte stream.
 pub trait Transport: Send + 'static {
-    /// Reads once into the spare capacity of `into`; 0 means that the peer has closed. Who left room has all that there
-    /// was: for more, [`Transport::ready`] says when to come again.
+    /// Reads once into the spare capacity of `into`, and returns 0 if the peer has closed the connection. A
+    /// read that does not fill the buffer has drained the socket, so wait for [`Transport::ready`] before
+    /// reading again.
     ///
     /// # Errors
-    /// `WouldBlock` when nothing has arrived; else what the socket says.
+    /// Returns `WouldBlock` if nothing has arrived, or the socket's error.
     fn try_read(&mut self, into: &mut BytesMut) -> io::Result<usize>;
-    /// Sends from the front of `queue` until it is empty, `bytes_max` are sent or
-    /// the socket is full.
+    /// Sends from the front of `queue` until it is empty, `bytes_max` bytes have been sent, or the socket
+    /// buffer is full.
     ///
     /// # Errors
-    /// What the socket or a file says. "Full" is not an error.
+    /// Returns the socket's or the file's error. A full socket buffer is not an error.
     fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<Sent>;
     /// Makes closing this end reset the connection, so that bytes which have not arrived yet never will. By default the
     /// kernel keeps retransmitting them for minutes after the socket is closed.
     ///
     /// # Errors
-    /// What the socket says.
+    /// Returns the socket's error.
     fn reset_on_close(&mut self) -> io::Result<()>;
     /// Waits until reading or writing may succeed.
     fn ready(&mut self, interest: Interest) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// What a connection waits for.
+/// The readiness events that a connection waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interest {
-    /// Bytes from the peer, or its end.
+    /// Wait for data from the peer, or for the end of the stream.
     pub read: bool,
-    /// Room for bytes to the peer.
+    /// Wait for space in the send buffer.
     pub write: bool,
 }
 
-/// What one [`Transport::try_send`] did.
+/// The result of one [`Transport::try_send`] call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// Bytes taken off the queue.
+    /// The number of bytes removed from the queue.
     pub bytes: usize,
-    /// The socket takes no more for now.
+    /// True if the socket buffer is full.
     pub is_full: bool,
 }

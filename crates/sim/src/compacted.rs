@@ -1,9 +1,9 @@
-//! What compaction may make of a log, told in the plainest way.
+//! A minimal model of what compaction may do to a log.
 //!
-//! Below where a cleaning ended batches may be gone and others may have lost records. Nothing
-//! else may differ, and who reads committed records finds the same last value of each key.
-//! Where offsets may be missing, a start cannot tell what compaction took from what was never
-//! flushed and did not reach the device: there a power cut may leave a hole, as with Kafka.
+//! Below the offset where cleaning ended, batches may be gone or may have lost records. Nothing else may
+//! differ, and a `read_committed` consumer must find the same last value for each key. In a log that may have
+//! offset gaps, recovery cannot distinguish compacted batches from unflushed ones that never reached the
+//! device. A power cut may therefore leave a hole in such a log, as in Kafka.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,20 @@ use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, RecordIter};
 
 use crate::history::Batch;
 
-/// Where batches may be missing.
+/// The offset ranges in which batches may be missing.
 #[derive(Clone, Copy, Debug)]
 pub struct Missing {
-    /// Below it, because they were compacted.
+    /// Batches below this offset may have been compacted.
     pub below: i64,
-    /// From there on, because they were not flushed.
+    /// Batches at or after this offset may be lost because they were not flushed.
     pub from: i64,
 }
 
-/// Whether `found` is what cleanings may have left of `written`. Gives what is left of that,
-/// were nothing compacted.
+/// Checks that `found` is a possible result of compacting `written`. Returns the surviving batches as they
+/// would be without compaction.
 ///
 /// # Errors
-/// The first batch that should not be as it is.
+/// Describes the first batch that differs in a way that is not allowed.
 pub fn fits(found: &[Batch], written: &[&Batch], missing: Missing) -> Result<Vec<Batch>, String> {
     let mut found = found.iter().peekable();
     let mut left = Vec::new();
@@ -33,7 +33,7 @@ pub fn fits(found: &[Batch], written: &[&Batch], missing: Missing) -> Result<Vec
         match found.next_if(|found| found.base() == batch.base()) {
             Some(found) if found == *batch => {}
             Some(found) if is_cleaned => check_thinned(found, batch)?,
-            Some(found) => return Err(format!("{found:?} is not {batch:?}")),
+            Some(found) => return Err(format!("found {found:?}, expected {batch:?}")),
             None if is_cleaned => {}
             None if batch.base() >= missing.from => continue,
             None => return Err(format!("{batch:?} is missing")),
@@ -43,7 +43,7 @@ pub fn fits(found: &[Batch], written: &[&Batch], missing: Missing) -> Result<Vec
     found.next().map_or(Ok(left), |extra| Err(format!("{extra:?} was not written")))
 }
 
-/// A rewritten batch says the same of itself, and holds some of the records.
+/// Checks that a rewritten batch has the original's header fields and a subset of its records.
 fn check_thinned(found: &Batch, written: &Batch) -> Result<(), String> {
     let says = |header: &BatchHeader| {
         let kind = (header.attributes.is_transactional(), header.attributes.is_control());
@@ -51,7 +51,7 @@ fn check_thinned(found: &Batch, written: &Batch) -> Result<(), String> {
         (header.base_offset, header.next_offset(), header.leader_epoch, producer, kind)
     };
     if says(&found.header) != says(&written.header) {
-        return Err(format!("{found:?} was made of {written:?}"));
+        return Err(format!("the header of {found:?} does not match the original {written:?}"));
     }
     let all = records(written);
     match records(found).into_iter().find(|record| !all.contains(record)) {
@@ -66,15 +66,15 @@ type Record = (i64, i64, Option<Vec<u8>>, Option<Vec<u8>>);
 fn records(batch: &Batch) -> Vec<Record> {
     let records = RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]);
     let records = records.map(|record| {
-        let record = record.expect("a batch of our own");
+        let record = record.expect("the simulator builds valid batches");
         let owned = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
         (record.offset.0, record.timestamp, owned(record.key), owned(record.value))
     });
     records.collect()
 }
 
-/// What a reader of committed records makes of batches, if `aborted` (producer, first offset,
-/// marker) are left out: the last value of each key.
+/// Returns the last value of each key as a `read_committed` consumer sees it. `aborted` lists the
+/// transactions to skip as (producer id, first offset, marker offset).
 pub fn last_values<'a>(
     batches: impl Iterator<Item = &'a Batch>,
     log_start: i64,

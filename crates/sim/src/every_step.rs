@@ -1,19 +1,19 @@
-//! The power goes at every one of a mutation's I/O steps, and of those of the start behind it.
+//! Cuts the power at every I/O step of a mutation, and at every step of the recovery that follows.
 //!
-//! Other than in drawn cases nothing is left to chance but what the device makes of what was
-//! not synced: of that there are several draws.
+//! Unlike in generated cases, the only randomness is which unsynced writes the device keeps. Several random
+//! outcomes are tried for that.
 
 use crate::minimise::transcript;
 use crate::sabotage::Sabotage;
 use crate::step::{Case, Planned, PowerCut, Step};
 use crate::world::{Stats, run};
 
-/// More than any mutation takes.
+/// An upper bound on the I/O steps of any mutation.
 const STEPS_MAX: u64 = 2_000;
 
-/// What changes a log's files.
+/// An operation that changes a log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variant names are self-explanatory")]
 pub enum Mutation {
     AppendAndRoll,
     EndOfTransaction,
@@ -34,7 +34,7 @@ pub enum Mutation {
     SettingAside,
 }
 
-/// All of them.
+/// All mutations.
 pub const MUTATIONS: [Mutation; 17] = [
     Mutation::AppendAndRoll,
     Mutation::EndOfTransaction,
@@ -55,29 +55,29 @@ pub const MUTATIONS: [Mutation; 17] = [
     Mutation::SettingAside,
 ];
 
-/// How much is tried.
+/// How exhaustively to test.
 #[derive(Clone, Copy, Debug)]
 pub struct Thoroughness {
-    /// Of what the device keeps, at each step.
+    /// The number of random outcomes for unsynced writes that are tried at each step.
     pub draws: u64,
-    /// Of the start behind a cut so many steps are left out between two that are cut; other ones
-    /// behind the next cut.
+    /// The recovery after a power cut is itself interrupted at every `start_stride`-th step. The chosen steps
+    /// shift from one power cut to the next.
     pub start_stride: u64,
 }
 
-/// What came of it.
+/// The result of testing one mutation.
 #[derive(Clone, Debug, Default)]
 pub struct Found {
-    /// How many steps the mutation took where it took the most.
+    /// The highest number of I/O steps that the mutation took in any scenario.
     pub steps: u64,
-    /// Of all runs.
+    /// The totals of all runs.
     pub stats: Stats,
 }
 
-/// Cuts a mutation in worlds of each kind that it can be done in.
+/// Cuts the power at every step of a mutation, in every kind of log that supports the mutation.
 ///
 /// # Errors
-/// The transcript of the first run that fails.
+/// Returns the transcript of the first failing run.
 pub fn cut_at_every_step(mutation: Mutation, thoroughness: Thoroughness) -> Result<Found, String> {
     let mut found = Found::default();
     for (seed, scenario) in (1..).zip(scenarios(mutation)) {
@@ -91,7 +91,7 @@ pub fn cut_at_every_step(mutation: Mutation, thoroughness: Thoroughness) -> Resu
 
 struct Scenario {
     step: Step,
-    /// Done between the first records and the step.
+    /// The steps that run between the initial records and `step`.
     before: Vec<Step>,
     has_producers: bool,
     is_compacted: bool,
@@ -123,8 +123,8 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
             of(&[end(0, false), end(1, true)], &open, &[PRODUCERS, BOTH])
         }
         Mutation::Flush => of(&[Step::Flush, Step::FlushBesideAppend { seed: 4 }], &[], &[PLAIN, BOTH]),
-        // By a copy in the journal, and the segments behind it; and what is done to a log that the journal knows
-        // more of than its segments.
+        // Covers committing through the journal, writing the segments back afterwards, and changing a log
+        // whose journal holds more than its segments.
         Mutation::Commit => {
             let copied = [Step::Flush, append(2, 5), Step::Commit];
             let steps = [append(12, 1), Step::WriteBack { seed: 4 }, Step::Truncate(200)];
@@ -133,11 +133,11 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
         Mutation::Roll => of(&[Step::Roll], &[], &[PLAIN, PRODUCERS]),
         Mutation::Truncation => of(&[Step::Truncate(200), Step::Truncate(90)], &[], &[PLAIN, PRODUCERS]),
         Mutation::StartAnew => of(&[Step::StartAnew], &[], &[PLAIN, COMPACTED]),
-        // With the checkpoint before the names, and without it.
+        // Once with a checkpoint before the renames, and once without.
         Mutation::DeleteRecords => {
             of(&[Step::AdvanceStart(200), Step::AdvanceStart(201)], &flushed, &[PLAIN, COMPACTED])
         }
-        // By size and by age, a part and all.
+        // By size and by age, deleting some segments or all of them.
         Mutation::Retention => {
             of(&[Step::Retain(0), Step::Retain(100), Step::Retain(1)], &flushed, &[PLAIN, COMPACTED])
         }
@@ -145,14 +145,14 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
         Mutation::Snapshot => of(&[Step::Snapshot], &[], &[PRODUCERS]),
         Mutation::CleanStop => of(&[Step::CleanStop], &[], &[PLAIN, BOTH]),
         Mutation::Compaction => of(&[Step::Compact { ms: 0, seed: 1 }], &[], &[COMPACTED, BOTH]),
-        // Tombstones and markers go, and segments are joined.
+        // Tombstones and markers are removed, and segments are merged.
         Mutation::SecondCompaction => of(&[Step::Compact { ms: 250, seed: 1 }], &cleaned, &[COMPACTED, BOTH]),
         Mutation::Move => {
             let mut scenarios: Vec<Scenario> = of(&[Step::Move { seed: 1 }], &[], &[PLAIN, PRODUCERS]);
             scenarios.extend(of(&[Step::Move { seed: 2 }], &cleaned[..1], &[BOTH]));
             scenarios
         }
-        // Whatever is done to a log with two bad batches, and to one that gets them.
+        // Covers corrupting a log, and every change to a log that has two corrupt batches.
         Mutation::Quarantine => {
             let corrupt = [corrupt(1, true), corrupt(2, true)];
             let mut scenarios: Vec<Scenario> = of(&corrupt, &flushed, &[PLAIN]);
@@ -167,11 +167,11 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
             scenarios.extend(of(&changes, &before, &[PLAIN]));
             scenarios
         }
-        // The start that finds a bad batch behind the recovery point, in several places.
+        // Recovery finds a corrupt batch after the recovery point, at several positions.
         Mutation::SettingAside => {
             let found = |seed| of(&[Step::Kill], &[Step::Flush, corrupt(seed, false)], &[PLAIN]);
             let mut scenarios: Vec<Scenario> = (1..=4).flat_map(found).collect();
-            // What was set aside goes where the log goes.
+            // A saved tail must move with its log.
             let before = [Step::Flush, corrupt(1, false), Step::Kill];
             scenarios.extend(of(&[Step::Move { seed: 1 }], &before, &[PLAIN]));
             scenarios
@@ -191,8 +191,8 @@ fn end(producer: u8, is_commit: bool) -> Step {
     Step::EndTransaction { producer, is_commit }
 }
 
-/// A few segments; some of it flushed, some of it not. Where flushes are waited for there are enough
-/// of them for room to be filled beforehand.
+/// The initial steps, which write a few segments and flush only some of the data. In flushed mode, they flush
+/// often enough to trigger prefilling.
 fn beginning(has_producers: bool, is_flushed_mode: bool, seed: u64) -> Vec<Step> {
     let mut steps = Vec::new();
     for n in 0..10 {
@@ -219,13 +219,13 @@ impl Scenario {
             beginning(has_producers, is_flushed_mode, seed).iter().map(planned).collect();
         steps.extend(self.before.iter().map(planned));
         steps.push(Planned { step, cut: Some(cut) });
-        // That the log goes on, and what it says after a stop.
+        // Check that the log keeps working, and that it recovers from later shutdowns.
         let after = [append(2, seed + 50), Step::Flush, append(2, seed + 51), Step::Kill, Step::CleanStop];
         steps.extend(after.iter().map(planned));
         Case { seed, is_flushed_mode, has_producers, is_compacted, steps }
     }
 
-    /// How many steps it takes.
+    /// Cuts the power at every I/O step of the scenario, and returns the number of steps.
     fn cut_at_every_step(
         &self,
         seed: u64,
@@ -235,7 +235,7 @@ impl Scenario {
     ) -> Result<u64, String> {
         let Thoroughness { draws, start_stride } = thoroughness;
         let at = self.before.len() + beginning(self.has_producers, is_flushed_mode, seed).len();
-        // `None` if the power did not go in the mutation.
+        // Returns `None` if the mutation finished before the power was cut.
         let mut cut = |cut: PowerCut| {
             let case = self.case(seed, is_flushed_mode, cut);
             match std::panic::catch_unwind(|| run(&case, Sabotage::None)) {

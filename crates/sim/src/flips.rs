@@ -1,9 +1,9 @@
-//! One flipped bit in any file of a stopped log: what is served is what was written.
+//! Flips one bit in any file of a closed log, and checks that only data that was written is served.
 //!
-//! A batch is served as it was, byte for byte, or not at all; a start that cuts or sets aside
-//! says so, and one that refuses names the file. A wrong index may cost time and may hide a
-//! timestamp, it never leads to other records. Not judged: what a flipped transaction index
-//! says of aborted transactions.
+//! A batch is served byte for byte as it was written, or not at all. Recovery reports any data that it
+//! truncates or sets aside, and if it fails, the error names the file. A corrupt index may slow down a lookup
+//! or hide a timestamp, but it never leads to the wrong records. The aborted transactions from a corrupted
+//! transaction index are not checked.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,25 +23,26 @@ use crate::history::{Batch, Contents};
 const DIR: &str = "/logs/t-0";
 const NOW: WallMs = WallMs(1_000);
 
-/// What flipping bits came to.
+/// The results of flipping bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flips {
-    /// Flips, each with a start behind it.
+    /// The number of flips, each followed by opening the log.
     pub count: u64,
-    /// After how many everything was served.
+    /// The number of flips after which all data was served.
     pub harmless: u64,
-    /// After how many batches were refused, cut or set aside.
+    /// The number of flips after which batches were rejected, truncated or set aside.
     pub noticed: u64,
-    /// Durable batches served with an offset or leader epoch, which no CRC covers, not theirs.
+    /// The number of durable batches served with a wrong offset or leader epoch, which the CRC does not
+    /// cover.
     pub mistaken_headers: u64,
-    /// After how many the log was not opened, by the kind of file.
+    /// The number of flips after which the log could not be opened, by file type.
     pub refused: BTreeMap<String, u64>,
 }
 
-/// Flips so many bits, one after the other, each in a fresh copy of the same log.
+/// Flips `count` random bits, each in a fresh copy of the same log.
 ///
 /// # Errors
-/// The first wrong answer.
+/// Describes the first incorrect result.
 pub fn flip(seed: u64, count: u64) -> Result<Flips, String> {
     let mut draw = Draw::new(seed);
     let stopped = Stopped::write(&mut draw)?;
@@ -49,7 +50,7 @@ pub fn flip(seed: u64, count: u64) -> Result<Flips, String> {
     let mut flips = Flips::default();
     for _ in 0..count {
         let bit = draw.below(stopped.bits);
-        // A clean start, or one that looks at everything, at a part, at nothing.
+        // Choose a clean start, or a recovery that scans all, part or none of the log.
         let recovery_point = match draw.below(4) {
             0 => None,
             1 => Some(0),
@@ -61,10 +62,10 @@ pub fn flip(seed: u64, count: u64) -> Result<Flips, String> {
     Ok(flips)
 }
 
-/// Flips every bit of a log, once for every way in which the broker may have left it.
+/// Flips every bit of a log, once for each state in which the broker may have left it.
 ///
 /// # Errors
-/// The wrong answers, at most a hundred of them.
+/// Describes up to 100 incorrect results.
 pub fn flip_every_bit(seed: u64) -> Result<Flips, String> {
     let stopped = Stopped::write(&mut Draw::new(seed))?;
     let mut flips = Flips::default();
@@ -80,13 +81,13 @@ pub fn flip_every_bit(seed: u64) -> Result<Flips, String> {
     if wrong.is_empty() { Ok(flips) } else { Err(wrong.join("\n")) }
 }
 
-/// A log that nobody has open.
+/// A closed log and the contents that were written to it.
 struct Stopped {
     disk: MemoryDisk,
     written: Contents,
-    /// Its files and their sizes.
+    /// The log's files and their sizes.
     files: Vec<(PathBuf, u64)>,
-    /// Of all files.
+    /// The total number of bits in all files.
     bits: u64,
 }
 
@@ -99,7 +100,7 @@ impl Stopped {
         Ok(Self { disk, written, files, bits })
     }
 
-    /// `None` for a clean stop; else the broker has written down where some batch ends.
+    /// Lists the possible recovery points: `None` for a clean shutdown, and otherwise a batch boundary.
     fn recovery_points(&self) -> Vec<Option<i64>> {
         let ends = self.written.batches.iter().map(|batch| Some(batch.next()));
         [None, Some(0)].into_iter().chain(ends).collect()
@@ -112,7 +113,7 @@ impl Stopped {
             bit_in_file -= if is_here { 0 } else { len * 8 };
             is_here
         });
-        let (path, _) = found.ok_or("the bit lies in a file")?;
+        let (path, _) = found.ok_or("the bit is outside every file")?;
         let copy = self.disk.fork();
         copy.tamper(path, |bytes| bytes[(bit_in_file / 8) as usize] ^= 1 << (bit_in_file % 8))
             .map_err(text)?;
@@ -147,7 +148,7 @@ fn open(disk: &MemoryDisk, recovery_point: Option<i64>) -> OpenLog {
     }
 }
 
-/// A log of a few segments in three epochs, with producers and aborted transactions.
+/// Writes a log of a few segments in three leader epochs, with producers and aborted transactions.
 fn write(disk: &MemoryDisk, draw: &mut Draw) -> Result<Contents, String> {
     let mut log = Log::create(open(disk, None)).map_err(text)?;
     let mut written = Contents::default();
@@ -200,7 +201,7 @@ fn judge(
     path: &Path,
     flips: &mut Flips,
 ) -> Result<(), String> {
-    // A clean stop leaves the recovery point at the end.
+    // A clean shutdown leaves the recovery point at the end of the log.
     let options = OpenLog {
         recovery_point: Offset(recovery_point.unwrap_or(written.end)),
         ..open(disk, recovery_point)
@@ -210,7 +211,7 @@ fn judge(
         Err(error) => {
             let error = error.to_string();
             if !error.contains(DIR) {
-                return Err(format!("a start refuses without naming the file: {error}"));
+                return Err(format!("opening the log failed without naming the file: {error}"));
             }
             let kind = path.extension().or(path.file_name()).unwrap_or_default();
             *flips.refused.entry(kind.to_string_lossy().into_owned()).or_default() += 1;
@@ -219,7 +220,7 @@ fn judge(
     };
     let is_whole = check_reads(&log, written, &report, recovery_point, flips)?;
     check_timestamps(&log, written, recovery_point, flips)?;
-    // Nothing covers a transaction index below the newest producer snapshot.
+    // Nothing validates a transaction index below the newest producer snapshot.
     if is_whole && path.extension().is_none_or(|extension| extension != "txnindex") {
         check_transactions(&log, written)?;
     }
@@ -230,7 +231,7 @@ fn judge(
     Ok(())
 }
 
-/// True if everything is served.
+/// Checks every read, and returns true if all data is served.
 fn check_reads(
     log: &Log,
     written: &Contents,
@@ -242,7 +243,10 @@ fn check_reads(
     let limits = view.limits();
     let end = limits.end.offset.0;
     if end != written.end && report.truncations.is_empty() {
-        return Err(format!("the log ends at {end} instead of {} and nobody says so", written.end));
+        return Err(format!(
+            "the log ends at {end} instead of {}, but no truncation was reported",
+            written.end
+        ));
     }
     if limits.log_start.0 != 0 {
         return Err(format!("the log starts at {}", limits.log_start));
@@ -257,13 +261,13 @@ fn check_reads(
                     continue;
                 }
                 let found = Batch::read(&bytes);
-                // Offset, length and epoch lie before what the CRC covers.
+                // The offset, length and epoch come before the bytes that the CRC covers.
                 let is_written = written.batches.iter().any(|one| one.bytes[16..] == bytes[16..]);
                 if !is_written || point.is_some_and(|point| batch.base() >= point) {
                     return Err(format!("{found:?} is served instead of {batch:?}"));
                 }
-                // Durable batches are not cut for what no CRC covers: where little else lies
-                // around one, nothing tells that its offset or epoch is wrong.
+                // Durable batches are not truncated because of fields that the CRC does not cover. If a batch
+                // has few neighbours, nothing reveals that its offset or epoch is wrong.
                 flips.mistaken_headers += 1;
             }
             Ok(None) => return Err(format!("nothing is served at {}", batch.base())),
@@ -274,8 +278,9 @@ fn check_reads(
     Ok(is_whole)
 }
 
-/// A time may lead to a later record than it should, or nowhere; never to one that is not there, but for a durable
-/// one whose offset, which no CRC covers, nothing around it contradicts.
+/// Checks timestamp lookups. A lookup may return a later record than it should, or none. It must not return a
+/// record that was never written, except for a durable record with a corrupt offset that neither the CRC nor
+/// its neighbours reveal.
 fn check_timestamps(
     log: &Log,
     written: &Contents,
@@ -292,7 +297,7 @@ fn check_timestamps(
                 flips.mistaken_headers += 1;
                 continue;
             }
-            return Err(format!("timestamp {asked} leads to {found:?}, which was not written"));
+            return Err(format!("looking up timestamp {asked} returned {found:?}, which was never written"));
         }
     }
     Ok(())
@@ -301,8 +306,9 @@ fn check_timestamps(
 fn check_transactions(log: &Log, written: &Contents) -> Result<(), String> {
     let view = log.view();
     let end = view.limits().end;
-    let last = written.batches.last().ok_or("an empty log")?.base();
-    let region = view.read(Offset(last), end, 1, true).map_err(text)?.ok_or("nothing at the end")?;
+    let last = written.batches.last().ok_or("the log is empty")?.base();
+    let region =
+        view.read(Offset(last), end, 1, true).map_err(text)?.ok_or("the last batch cannot be read")?;
     let listed = view.aborted_transactions(Offset(0), &region, end).map_err(text)?;
     let mut listed: Vec<_> =
         listed.iter().map(|one| (one.producer_id.0, one.first_offset.0, one.last_offset.0)).collect();
@@ -310,5 +316,5 @@ fn check_transactions(log: &Log, written: &Contents) -> Result<(), String> {
     if listed == written.aborted() {
         return Ok(());
     }
-    Err(format!("aborted are {listed:?} instead of {:?}", written.aborted()))
+    Err(format!("the aborted transactions are {listed:?} instead of {:?}", written.aborted()))
 }

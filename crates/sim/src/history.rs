@@ -1,9 +1,9 @@
-//! The oracle: a log is a list of batches, a start, and a promise of how much is durable.
+//! The test oracle, which models a log as a list of batches, a log start offset and a durable offset.
 //!
-//! What a start may find after a power cut is one of a few branches: the log as it was, or
-//! with a tail that was cut or could not be written and had not yet been flushed over. It
-//! finds all of one of them, or a piece from the front, never less than what was promised,
-//! and never a mixture. A compacted log may have a hole behind that ([`compacted`]).
+//! After a power cut, recovery may find one of a few branches: the current log, or a version with a tail that
+//! was truncated or failed to write and has not been superseded by a flush. Recovery must find one branch or
+//! a prefix of it. It must never find less than what was reported as durable, nor a mixture of branches. A
+//! compacted log may also have a hole after the durable offset ([`compacted`]).
 
 use std::collections::BTreeMap;
 
@@ -11,33 +11,33 @@ use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, RecordIter};
 
 use crate::compacted::{self, Missing};
 
-/// A batch as it lies in the log.
+/// A batch as it is stored in the log.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch {
-    /// What its header says.
+    /// The parsed header.
     pub header: BatchHeader,
-    /// All of it.
+    /// The whole batch, including the header.
     pub bytes: Vec<u8>,
 }
 
 impl Batch {
-    /// A batch of magic 2.
+    /// Parses a batch with magic 2.
     ///
     /// # Errors
-    /// The bytes are none, or their CRC is wrong.
+    /// Fails if the bytes are not a batch or their CRC is wrong.
     pub fn read(bytes: &[u8]) -> Result<Self, String> {
         let header = BatchHeader::parse(bytes).map_err(|error| error.to_string())?;
-        let bytes = bytes.get(..header.batch_bytes as usize).ok_or("a batch that does not end")?;
+        let bytes = bytes.get(..header.batch_bytes as usize).ok_or("the batch is incomplete")?;
         if !klamm_protocol::records::check_crc(bytes) {
             return Err(format!("the batch at {} is served with a wrong CRC", header.base_offset));
         }
         Ok(Self { header, bytes: bytes.to_vec() })
     }
 
-    /// As appended at `base_offset` in `leader_epoch`.
+    /// Returns the batch as it is stored when appended at `base_offset` in `leader_epoch`.
     #[must_use]
     pub fn placed(bytes: &[u8], base_offset: i64, leader_epoch: i32) -> Self {
-        let mut header = BatchHeader::parse(bytes).expect("a batch of our own");
+        let mut header = BatchHeader::parse(bytes).expect("the simulator builds valid batches");
         header.base_offset.0 = base_offset;
         header.leader_epoch.0 = leader_epoch;
         let mut bytes = bytes.to_vec();
@@ -45,13 +45,13 @@ impl Batch {
         Self { header, bytes }
     }
 
-    /// Offset of the first record.
+    /// The offset of the first record.
     #[must_use]
     pub fn base(&self) -> i64 {
         self.header.base_offset.0
     }
 
-    /// Offset behind the last record.
+    /// The offset after the last record.
     #[must_use]
     pub fn next(&self) -> i64 {
         self.header.next_offset().0
@@ -60,7 +60,7 @@ impl Batch {
     fn timestamps(&self) -> impl Iterator<Item = (i64, i64)> {
         let records = RecordIter::new(&self.header, &self.bytes[BATCH_HEADER_BYTES..]);
         records
-            .map(|record| record.expect("a batch of our own"))
+            .map(|record| record.expect("the simulator builds valid batches"))
             .map(|record| (record.offset.0, record.timestamp))
     }
 }
@@ -72,32 +72,32 @@ impl std::fmt::Debug for Batch {
     }
 }
 
-/// What a log is, read out of one or kept beside one.
+/// The contents of a log, either read from the real log or maintained by the model.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
-    /// The batches in order; those below the start may come back until a checkpoint has it.
+    /// The batches in order. Those below the log start offset may reappear until that offset is checkpointed.
     pub batches: Vec<Batch>,
     /// The first readable offset.
     pub log_start: i64,
-    /// Where the next batch goes.
+    /// The log end offset.
     pub end: i64,
 }
 
-/// Producer epoch, and first sequence, last sequence, base offset of the last five batches.
+/// A producer's epoch, and the (first sequence, last sequence, base offset) of its last five batches.
 pub type Producer = (i16, Vec<(i32, i32, i64)>);
 
 impl Contents {
-    /// Adds a batch behind the others.
+    /// Appends a batch.
     pub fn append(&mut self, batch: Batch) {
-        assert_eq!(batch.base(), self.end, "the model's own batches follow each other");
+        assert_eq!(batch.base(), self.end, "the model's batches must be contiguous");
         self.end = batch.next();
         self.batches.push(batch);
     }
 
-    /// Cuts at `offset`, or at the beginning of the batch that contains it.
+    /// Truncates at `offset`, or at the start of the batch that contains it.
     pub fn truncate(&mut self, offset: i64) {
         let kept = self.batches.partition_point(|batch| batch.next() <= offset);
-        // Before it there may be a hole, and the log ends within.
+        // There may be a hole before that batch, in which case the log ends inside the hole.
         let end = self.batches.get(kept).map_or(offset, |batch| batch.base().min(offset));
         self.end = end.min(self.end).max(self.log_start);
         self.batches.truncate(kept);
@@ -108,7 +108,7 @@ impl Contents {
         self.batches.iter().filter(|batch| batch.next() > self.log_start)
     }
 
-    /// The producers' last batches.
+    /// Returns each producer's epoch and last batches.
     #[must_use]
     pub fn producers(&self) -> BTreeMap<i64, Producer> {
         let mut producers: BTreeMap<i64, Producer> = BTreeMap::new();
@@ -127,7 +127,7 @@ impl Contents {
         producers
     }
 
-    /// Producer, first offset and marker's offset of each aborted transaction.
+    /// Returns the (producer id, first offset, marker offset) of each aborted transaction.
     #[must_use]
     pub fn aborted(&self) -> Vec<(i64, i64, i64)> {
         let mut open: BTreeMap<i64, i64> = BTreeMap::new();
@@ -145,7 +145,7 @@ impl Contents {
         aborted
     }
 
-    /// Where the oldest open transaction begins.
+    /// Returns the first offset of the oldest open transaction.
     #[must_use]
     pub fn first_unstable(&self) -> Option<i64> {
         let mut open: BTreeMap<i64, i64> = BTreeMap::new();
@@ -160,19 +160,19 @@ impl Contents {
         open.into_values().min()
     }
 
-    /// Whether a record with this timestamp lies there.
+    /// Returns true if there is a record with this offset and timestamp.
     #[must_use]
     pub fn has_record(&self, offset: i64, timestamp: i64) -> bool {
         self.batches.iter().flat_map(Batch::timestamps).any(|record| record == (offset, timestamp))
     }
 
-    /// Whether any record has this timestamp.
+    /// Returns true if any record has this timestamp.
     #[must_use]
     pub fn has_timestamp(&self, timestamp: i64) -> bool {
         self.batches.iter().flat_map(Batch::timestamps).any(|record| record.1 == timestamp)
     }
 
-    /// The first record at or behind a time: offset and timestamp.
+    /// Returns the offset and timestamp of the first record at or after the given time.
     #[must_use]
     pub fn record_for_timestamp(&self, asked: i64) -> Option<(i64, i64)> {
         let records = self.batches.iter().flat_map(Batch::timestamps);
@@ -182,37 +182,38 @@ impl Contents {
 
 fn is_abort(marker: &Batch) -> bool {
     let mut records = RecordIter::new(&marker.header, &marker.bytes[BATCH_HEADER_BYTES..]);
-    let record = records.next().expect("a marker holds a record").expect("a marker of our own");
+    let record =
+        records.next().expect("a marker holds a record").expect("the simulator builds valid markers");
     record.key.expect("a marker has a key")[2..4] == [0, 0]
 }
 
-/// What was done and what was promised.
+/// The model of a log: what was written to it and what it reported as durable.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// The log as it answers now.
+    /// The contents that the log currently serves.
     pub live: Contents,
-    /// Up to where records were said to be durable.
+    /// The offset up to which records were reported as durable.
     pub durable_end: i64,
-    /// Tails that were cut or failed and may be on the device still.
+    /// Versions of the log with tails that were truncated or failed, but may still be on the device.
     branches: Vec<Contents>,
-    /// The log start that the checkpoint durably has.
+    /// The log start offset that is durably checkpointed.
     pub log_start_durable: i64,
-    /// Below it the log may have been compacted; the model itself never is.
+    /// The log may have been compacted below this offset. The model itself is never compacted.
     pub cleaned_to: i64,
-    /// The watermark that compaction went by: nothing below it is truncated any more.
+    /// The high watermark that compaction used. The log is never truncated below it.
     pub cleaned_watermark: i64,
-    /// True if the log is one that is compacted.
+    /// True if the log is compacted.
     pub is_compacted: bool,
 }
 
 impl History {
-    /// Of an empty log.
+    /// Creates the model of an empty log.
     #[must_use]
     pub fn new(is_compacted: bool) -> Self {
         Self { is_compacted, ..Self::default() }
     }
 
-    /// What `batches` would have made of the log may come back although they failed.
+    /// Records an attempted append. The batches may reappear after a crash even if the append fails.
     pub fn attempt(&mut self, batches: &[Batch]) {
         let mut branch = self.live.clone();
         for batch in batches {
@@ -221,44 +222,44 @@ impl History {
         self.branches.push(branch);
     }
 
-    /// The log is cut; until a flush what was there may come back.
+    /// Truncates the log. The truncated batches may reappear until the next flush.
     pub fn truncate(&mut self, offset: i64) {
         self.branches.push(self.live.clone());
         self.live.truncate(offset);
         self.durable_end = self.durable_end.min(self.live.end);
     }
 
-    /// The log begins anew at `offset`.
+    /// Resets the log to be empty and start at `offset`.
     pub fn start_anew(&mut self, offset: i64) {
         self.branches.push(self.live.clone());
         self.live = Contents { batches: Vec::new(), log_start: offset, end: offset };
         self.durable_end = 0;
     }
 
-    /// Everything up to the end is durable, and nothing that was cut comes back.
+    /// Records a flush. Everything up to `end` is durable, and truncated batches can no longer reappear.
     pub fn flushed(&mut self, end: i64) {
         self.durable_end = self.durable_end.max(end);
         self.branches.clear();
     }
 
-    /// Below `offset` the log may be compacted from now on, by what lies below the watermark.
+    /// Records that the log may be compacted below `offset`, based on the records below `high_watermark`.
     pub fn cleaned(&mut self, offset: i64, high_watermark: i64) {
         self.cleaned_to = self.cleaned_to.max(offset);
         self.cleaned_watermark = self.cleaned_watermark.max(high_watermark);
     }
 
-    /// What was accepted becomes the log.
+    /// Makes the contents that were accepted after a restart the current log.
     pub fn restart(&mut self, accepted: Contents, durable_end: i64) {
         self.live = accepted;
         self.durable_end = durable_end;
         self.branches.clear();
     }
 
-    /// What a start may find as `found`, before any compaction; `is_whole` if nothing written may be
-    /// lost either.
+    /// Checks that recovery may legitimately produce `found`, and returns those contents as they would be
+    /// without compaction. If `is_lossless` is true, unflushed data must have survived too.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Describes why `found` matches no branch.
     pub fn accept(&self, found: &Contents, is_whole: bool) -> Result<Contents, String> {
         let mut reasons = Vec::new();
         for branch in std::iter::once(&self.live).chain(&self.branches) {
@@ -266,11 +267,11 @@ impl History {
             let starts = self.log_start_durable.min(self.live.log_start).min(branch.log_start)
                 ..=self.live.log_start.max(branch.log_start);
             if !starts.contains(&found.log_start) {
-                reasons.push(format!("log start {} was never asked for", found.log_start));
+                reasons.push(format!("the log start offset {} was never requested", found.log_start));
                 continue;
             }
             let from = if self.is_compacted { floor } else { i64::MAX };
-            // An end within a hole is known to the process alone.
+            // A log end offset inside a hole exists only in memory.
             let kept = branch.batches.iter().map(Batch::next).take_while(|next| *next <= floor).last();
             let floor = floor.min(kept.unwrap_or(branch.log_start));
             match fits(found, branch, floor, Missing { below: self.cleaned_to, from }) {
@@ -279,7 +280,7 @@ impl History {
             }
         }
         Err(format!(
-            "the log came back as {found:?}; promised was everything below {} of {:?}: {}",
+            "the log was recovered as {found:?}, but everything below {} of {:?} had to survive: {}",
             if is_whole { self.live.end } else { self.durable_end },
             self.live,
             reasons.join("; or ")
@@ -287,26 +288,26 @@ impl History {
     }
 }
 
-/// `found` is `branch` without some of its front, some of its tail, and what may be missing.
+/// Checks that `found` is `branch` minus a prefix, a suffix and the allowed gaps.
 fn fits(found: &Contents, branch: &Contents, floor: i64, missing: Missing) -> Result<Contents, String> {
     if found.end < floor {
-        return Err(format!("the end {} lies below the promised {floor}", found.end));
+        return Err(format!("the log end offset {} is below the required {floor}", found.end));
     }
     let visible = |batch: &&Batch| batch.next() > found.log_start && batch.next() <= found.end;
     let expected: Vec<&Batch> = branch.batches.iter().filter(visible).collect();
     let end = expected.last().map_or(found.log_start.max(floor), |batch| batch.next()).max(found.log_start);
     let visible = compacted::fits(&found.batches, &expected, missing)
         .map_err(|reason| format!("expected {expected:?}: {reason}"))?;
-    // Those below the start may still come back.
+    // Batches below the log start offset may still reappear.
     let hidden = branch.batches.iter().filter(|batch| batch.next() <= found.log_start);
     let batches = hidden.cloned().chain(visible).collect();
-    // Behind a hole it may be where an empty segment begins.
+    // After a hole, the log may end at the base offset of an empty segment.
     let is_base = || {
         let bases = branch.batches.iter().map(Batch::base).chain([branch.end]);
         missing.from < i64::MAX && found.end >= end && bases.into_iter().any(|base| base == found.end)
     };
     if found.end != end && !is_base() {
-        return Err(format!("the end is not {end}"));
+        return Err(format!("the log end offset is not {end}"));
     }
     Ok(Contents { batches, log_start: found.log_start, end: found.end })
 }

@@ -1,13 +1,13 @@
-//! Seeded worlds around the log: what it acknowledged is still there after any power cut.
+//! A seeded crash simulator that checks that everything the log acknowledged survives any power cut.
 //!
-//! A [`Case`] is a list of steps drawn from one seed. [`run`] does them on the real log over
-//! a disk in memory that loses, tears and reorders what was not synced and fails calls, and
-//! compares with [`history`], the plainest model of a log. What fails is made small
-//! ([`minimise`]) and told ([`transcript`]).
+//! A [`Case`] is a list of steps generated from one seed. [`run`] executes them on the real log, over an
+//! in-memory disk that fails calls and loses, tears and reorders unsynced writes. It compares the result with
+//! [`model`], a minimal model of a log. A failing case is shrunk with [`minimise`] and printed with
+//! [`transcript`].
 //!
-//! Deliberately absent: threads, real time, a network; the whole broker is simulated by its
-//! own tests. [`sabotage`] breaks the disk's promises on purpose, so that one can see that
-//! the simulation would notice.
+//! The simulator deliberately has no threads, real time or network, because the broker's own tests simulate
+//! the whole broker. [`sabotage`] intentionally breaks the disk's guarantees, to show that the simulation
+//! detects such bugs.
 
 pub mod compacted;
 pub mod every_step;

@@ -1,4 +1,4 @@
-//! `klamm-sim`: many seeds in a row; the first failing one is made small and told.
+//! The `klamm-sim` binary, which runs many seeds and prints a minimised transcript of the first failure.
 
 use std::process::ExitCode;
 
@@ -9,23 +9,23 @@ use klamm_sim::{Case, Sabotage, Stats, minimise, run, transcript};
 #[derive(Parser)]
 #[command(about = "Simulates power cuts and disk faults around the log")]
 struct Arguments {
-    /// How many seeds
+    /// Number of seeds to run
     #[arg(long, default_value_t = 10_000)]
     seeds: u64,
-    /// The first one
+    /// First seed
     #[arg(long, default_value_t = 0)]
     first: u64,
-    /// How many bits to flip, one in each of so many copies of a stopped log
+    /// Flip this many random bits, each in a fresh copy of a closed log
     #[arg(long, default_value_t = 0)]
     flips: u64,
-    /// Flip every bit of so many stopped logs, with every recovery point that a broker may have kept
+    /// Flip every bit of this many closed logs, with every possible recovery point
     #[arg(long, default_value_t = 0)]
     every_bit: u64,
-    /// Cut the power at every step of every mutation and of the start behind it, with so many
-    /// draws of what the device keeps
+    /// Cut the power at every I/O step of every mutation and of the following recovery, with this many random
+    /// outcomes for unsynced writes
     #[arg(long, default_value_t = 0)]
     every_step: u64,
-    /// Break a promise of the disk on purpose, one after the other, and tell how it is noticed
+    /// Break each of the disk's guarantees in turn, and show how the simulation detects it
     #[arg(long)]
     sabotage: bool,
 }
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
             Ok(Ok(stats)) => total.add(stats),
             _ => {
                 let small = minimise(&case, Sabotage::None);
-                println!("seed {seed} fails; its smallest form:\n{}", transcript(&small, Sabotage::None));
+                println!("seed {seed} fails; minimised case:\n{}", transcript(&small, Sabotage::None));
                 return ExitCode::FAILURE;
             }
         }
@@ -110,11 +110,11 @@ fn notice_every_sabotage(first: u64, seeds: u64) -> ExitCode {
             !matches!(outcome, Ok(Ok(_)))
         };
         let Some(case) = (first..first.saturating_add(seeds)).map(Case::draw).find(is_noticed) else {
-            println!("{sabotage:?} goes unnoticed in {seeds} seeds from {first}");
+            println!("{sabotage:?} was not detected in {seeds} seeds from {first}");
             return ExitCode::FAILURE;
         };
         let small = minimise(&case, sabotage);
-        println!("{sabotage:?} is noticed with seed {}:\n{}\n", case.seed, transcript(&small, sabotage));
+        println!("{sabotage:?} was detected with seed {}:\n{}\n", case.seed, transcript(&small, sabotage));
     }
     ExitCode::SUCCESS
 }

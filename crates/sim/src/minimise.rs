@@ -1,7 +1,8 @@
-//! Making a failing case small, and telling what happens in it.
+//! Shrinks a failing case and prints its transcript.
 //!
-//! Steps, then cuts, are taken out as long as the case still fails: first many at once, then
-//! one by one. How it fails may change on the way; a shorter failure is worth more.
+//! Steps and then power cuts are removed as long as the case still fails, first in large chunks and then one
+//! by one. The failure may change along the way, which is acceptable because a shorter failing case is more
+//! useful.
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -13,13 +14,14 @@ use crate::sabotage::Sabotage;
 use crate::step::{Case, PowerCut};
 use crate::world::{Violation, World, run};
 
-/// A panic is a violation like any other.
+/// Returns true if the case reports a violation or panics.
 fn fails(case: &Case, sabotage: Sabotage) -> bool {
     let outcome = std::panic::catch_unwind(|| run(case, sabotage));
     !matches!(outcome, Ok(Ok(_)))
 }
 
-/// Does `work` without a word about the panics of this thread. Those of others are told as ever: tests run side by side.
+/// Runs `work` with this thread's panic messages suppressed. Other threads still print theirs, because tests
+/// run in parallel.
 fn quietly<T>(work: impl FnOnce() -> T) -> T {
     thread_local! {
         static IS_QUIET: Cell<bool> = const { Cell::new(false) };
@@ -39,7 +41,7 @@ fn quietly<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The case with as little in it as still fails.
+/// Shrinks a case as far as possible while it still fails.
 #[must_use]
 pub fn minimise(case: &Case, sabotage: Sabotage) -> Case {
     quietly(|| smallest(case, sabotage))
@@ -79,11 +81,11 @@ fn smallest(case: &Case, sabotage: Sabotage) -> Case {
     small
 }
 
-/// What happens in a case, step by step with what the disk was asked to change.
+/// Describes a case step by step, including the changes that each step made to the disk.
 #[must_use]
 pub fn transcript(case: &Case, sabotage: Sabotage) -> String {
     let mut told = format!(
-        "seed {}, {} acknowledges, {}{}\n",
+        "seed {}, acknowledged after {}, {}{}\n",
         case.seed,
         if case.is_flushed_mode { "the flush" } else { "the write" },
         if case.has_producers { "with producers" } else { "without producers" },
@@ -111,9 +113,9 @@ pub fn transcript(case: &Case, sabotage: Sabotage) -> String {
             let _ = write!(told, "{lines}violation in step {step}: {message}");
         }
         Ok((lines, Ok(_))) => {
-            let _ = write!(told, "{lines}nothing is wrong");
+            let _ = write!(told, "{lines}no violation");
         }
-        Err(_) => told.push_str("it panics; the message is above"),
+        Err(_) => told.push_str("the run panicked; see the message above"),
     }
     told
 }

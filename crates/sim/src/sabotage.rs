@@ -1,6 +1,6 @@
-//! Disks that break a promise on purpose: the simulation must notice each of them.
+//! Disks that intentionally break a guarantee, to verify that the simulation detects each violation.
 //!
-//! Each lie is what a missing or misplaced line in the log would amount to.
+//! Each broken guarantee is equivalent to a missing or misplaced line in the log's code.
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
@@ -11,29 +11,29 @@ use klamm_log::disk::{
     DirectoryEntry, Disk, DiskFile, DiskLock, FileSystem, MemoryDisk, Metadata, OpenMode, ReadAt, Residency,
 };
 
-/// Which promise is broken.
+/// The guarantee that the disk breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sabotage {
-    /// None.
+    /// The disk behaves correctly.
     None,
-    /// A flush of a file does nothing.
+    /// Flushing a file does nothing.
     SkipFlush,
-    /// A flush of a directory does nothing.
+    /// Flushing a directory does nothing.
     SkipDirectoryFlush,
-    /// Files that are about to be renamed are flushed behind it: the name comes first.
+    /// Temporary files are flushed after they are renamed instead of before.
     RenameBeforeFlush,
-    /// A flush that fails is taken for one that succeeded.
+    /// A failed flush is reported as successful.
     IgnoreFlushError,
-    /// A file is cut one byte behind where it should be.
+    /// A truncated file is left one byte too long.
     CutTooLate,
-    /// A file is cut one byte before where it should be.
+    /// A truncated file is left one byte too short.
     CutTooEarly,
-    /// Pages that a failed flush has lost stay in memory while they are written again.
+    /// Pages that a failed flush lost stay in the page cache while they are rewritten.
     KeepLostPages,
 }
 
 impl Sabotage {
-    /// All that must be noticed.
+    /// All sabotages that the simulation must detect.
     pub const ALL: [Self; 7] = [
         Self::SkipFlush,
         Self::SkipDirectoryFlush,
@@ -45,7 +45,7 @@ impl Sabotage {
     ];
 }
 
-/// The disk, perhaps with a lie in it.
+/// Wraps `disk` so that it applies `sabotage`.
 pub(crate) fn sabotaged(disk: &MemoryDisk, sabotage: Sabotage) -> Arc<dyn Disk> {
     match sabotage {
         Sabotage::None => Arc::new(disk.clone()),
