@@ -1,15 +1,18 @@
-//! Where what writes to a slow directory goes: a few threads that may block, so that no network worker stands still.
+//! A queue for writes to a slow directory. It is served by a few threads that may block, so that network
+//! workers never stall.
 //!
-//! Whoever has taken a log or a machine and finds the directory slow brings it here with the rest of its work, and
-//! goes back to its connection. What this deliberately does not do: order anything; whoever comes while something is
-//! taken leaves its work there ([`crate::turn`]).
+//! A task that has locked a log or a state machine and finds the directory slow queues it here with its
+//! remaining work, and returns to its connection. This queue does not order anything. Work that arrives while
+//! a log or state machine is locked is queued on that lock (see [`crate::turn`]).
 //!
-//! Not `block_in_place`: each of its calls gives the worker to another thread, of which there were hundreds soon, and
-//! a directory stayed slow because they kept one another waiting (docs/adr/0013-a-lane-for-slow-directories.md).
+//! `block_in_place` is not used, because each call hands the worker to another thread. That quickly creates
+//! hundreds of threads, which keep a directory slow by waiting for each other (see
+//! `docs/adr/0013-a-lane-for-slow-directories.md`).
 //!
-//! **Invariants:** no append to a slow directory holds up a network worker (`storage/src/partition/stress.rs`:
-//! `an_append_to_a_slow_directory_is_left_to_its_work_queue`); somebody is at work until the queue is empty; one
-//! thread more comes only when none has taken anything for as long as a slow write takes.
+//! **Invariants:** an append to a slow directory never blocks a network worker (see
+//! `an_append_to_a_slow_directory_runs_on_its_work_queue` in `storage/src/partition/stress.rs`). At least one
+//! thread runs until the queue is empty. Another thread is added only when no job has been taken for the
+//! duration of a slow write.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -20,12 +23,12 @@ use klamm_protocol::time::MonoMs;
 use super::DirState;
 use klamm_host::{DirPressure, Host, Pool};
 
-/// More would not make a slow disk quicker.
+/// More threads would not make a slow disk faster.
 const THREADS_MAX: usize = 8;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The queue of one log directory.
+/// The work queue of one log directory.
 #[derive(Default)]
 pub(crate) struct WorkQueue(Mutex<Queue>);
 
@@ -38,7 +41,7 @@ struct Queue {
 
 impl WorkQueue {
     fn locked(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().expect("nothing panics in here")
+        self.0.lock().expect("mutex poisoned")
     }
 
     fn take<H: Host>(&self, host: &H) -> Option<Job> {
@@ -53,7 +56,7 @@ impl WorkQueue {
 }
 
 impl Queue {
-    /// Counts one thread more if one is needed now.
+    /// Returns whether another thread is needed, and if so adds it to the count. The caller must start it.
     fn wants_thread(&mut self, now: MonoMs) -> bool {
         let are_stuck = now.since_ms(self.taken_at) >= DirPressure::SLOW_WRITE_MS;
         let is_wanted =
@@ -67,12 +70,12 @@ impl Queue {
 }
 
 impl DirState {
-    /// True while a write might hold up whoever makes it.
+    /// Returns whether a write to this directory is likely to block the calling thread.
     pub fn is_slow<H: Host>(&self, host: &H) -> bool {
         self.pressure.is_slow(host.mono())
     }
 
-    /// Runs `job` on a thread that may block, soon.
+    /// Queues `job` to run on a thread that may block.
     pub fn aside<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce() + Send + 'static) {
         let wants_thread = {
             let mut queue = self.work_queue.locked();
@@ -85,12 +88,15 @@ impl DirState {
     }
 
     fn start_thread<H: Host>(self: &Arc<Self>, host: &H) {
-        let (dir, of_task) = (self.clone(), host.clone());
+        let dir = self.clone();
+        let of_task = host.clone();
         host.spawn("slow writes", async move {
-            let (of_queue, of_thread) = (dir.clone(), of_task.clone());
+            let of_queue = dir.clone();
+            let of_thread = of_task.clone();
             let work = of_task.offload(Pool::Flush, move || {
                 while let Some(job) = of_queue.work_queue.take(&of_thread) {
-                    // Whose log or machine it had has seen to that (and the panic is printed); the others' jobs go on.
+                    // After a panic, the job's log or state machine has already handled the failure and the
+                    // panic has been printed. Continue with the other jobs.
                     let _ = std::panic::catch_unwind(AssertUnwindSafe(job));
                 }
             });
@@ -112,7 +118,7 @@ impl DirState {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "the test is about real threads")]
+    #![allow(clippy::disallowed_methods, reason = "these tests use real threads")]
 
     use std::sync::mpsc;
     use std::time::Duration;
@@ -124,20 +130,21 @@ mod tests {
     use klamm_host::RealHost;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn jobs_that_hang_hold_up_no_others_and_are_no_more_than_the_threads() {
-        let (dir, host) = (directory_on(&MemoryDisk::new()), RealHost::new());
+    async fn hanging_jobs_do_not_block_others_and_threads_stay_within_the_limit() {
+        let dir = directory_on(&MemoryDisk::new());
+        let host = RealHost::new();
         let (disk_answers, disk) = mpsc::channel::<()>();
         let disk = Arc::new(Mutex::new(disk));
         for hanging in 1..THREADS_MAX {
             let disk = disk.clone();
-            // Ends when the sender goes.
-            dir.aside(&host, move || assert!(disk.lock().expect("no panic").recv().is_err()));
+            // This job blocks until the sender is dropped.
+            dir.aside(&host, move || assert!(disk.lock().expect("mutex poisoned").recv().is_err()));
             let (sender, ran) = tokio::sync::oneshot::channel();
-            dir.aside(&host, move || sender.send(()).expect("somebody waits"));
+            dir.aside(&host, move || sender.send(()).expect("the receiver should be waiting"));
             tokio::time::timeout(Duration::from_secs(30), ran)
                 .await
-                .expect("another thread came")
-                .expect("it ran");
+                .expect("another thread should start")
+                .expect("the job should run");
             assert!((hanging..=THREADS_MAX).contains(&dir.work_queue.locked().threads));
         }
         drop(disk_answers);
@@ -146,25 +153,26 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), emptied).await.expect("all threads go");
+        tokio::time::timeout(Duration::from_secs(30), emptied).await.expect("all threads should exit");
         assert!(dir.work_queue.locked().jobs.is_empty());
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_job_that_panics_strands_none_behind_it() {
-        let (dir, host) = (directory_on(&MemoryDisk::new()), RealHost::new());
+    async fn panicking_job_does_not_strand_later_jobs() {
+        let dir = directory_on(&MemoryDisk::new());
+        let host = RealHost::new();
         let (go_on, all_are_there) = mpsc::channel::<()>();
         dir.aside(&host, move || {
-            all_are_there.recv().expect("the others come");
-            panic!("as this test wants it");
+            all_are_there.recv().expect("the test should signal the job to proceed");
+            panic!("intentional panic for this test");
         });
         dir.work_queue.locked().threads = THREADS_MAX;
         let (sender, ran) = tokio::sync::oneshot::channel();
-        dir.aside(&host, move || sender.send(()).expect("somebody waits"));
-        go_on.send(()).expect("it waits");
+        dir.aside(&host, move || sender.send(()).expect("the receiver should be waiting"));
+        go_on.send(()).expect("the first job should be waiting");
         tokio::time::timeout(Duration::from_secs(30), ran)
             .await
-            .expect("its thread goes on")
-            .expect("it ran");
+            .expect("the thread should continue after the panic")
+            .expect("the job should run");
     }
 }

@@ -1,15 +1,16 @@
-//! This node's log directories (`log.dirs`): which partition lies where, and what every part of the node asks of
-//! them.
+//! This node's log directories (`log.dirs`): which directory holds each partition, and the operations that
+//! the rest of the node performs on them.
 //!
-//! Synchronous; called where it may block. `start` locks and reads them, `opening` opens or creates partitions,
-//! `copies` has what commit journals know of them, `checkpoints` keeps the offset files, `strays` sets aside and
-//! deletes, `moves` takes a partition from one to another. What it deliberately does not do: tell the controller
-//! (`broker/src/directories/watching.rs` does).
+//! The API is synchronous and must be called where blocking is allowed. `start` locks and reads the
+//! directories, `opening` opens or creates partitions, and `journal_recovery` holds their batches from the
+//! commit journals. `checkpoints` maintains the offset files, `strays` sets partitions aside and deletes
+//! them, and `moves` moves a partition between directories. Notifying the controller is left to
+//! `broker/src/directories/watching.rs`.
 //!
-//! **Invariants:** every directory is locked for as long as this lives, and carries
-//! this cluster's and node's ids; the clean-shutdown marker is removed durably before the
-//! first write and written last, and not where a log could not be opened or closed; an offset
-//! checkpoint never speaks of an earlier topic of the same name.
+//! **Invariants:** every directory is locked for the lifetime of [`LogDirs`], and has this cluster's ID and
+//! this node's ID. The clean shutdown marker is durably removed before the first write. It is written last,
+//! and not at all in a directory where a log could not be opened or closed. An offset checkpoint never refers
+//! to an earlier topic with the same name.
 
 mod availability;
 mod checkpoints;
@@ -55,93 +56,96 @@ struct Dir {
     directory: LogDirectory,
     state: Arc<DirState>,
     was_clean: bool,
-    /// As its files have them; locked while they are written.
+    /// The contents of the checkpoint files. Locked while the files are written.
     checkpoints: DiskMutex<Checkpoints>,
-    /// Some log here could not be opened: the next start must look at it as after a kill.
+    /// Whether a log in this directory could not be opened. The next startup must then treat the shutdown as
+    /// unclean.
     has_failed: AtomicBool,
-    /// Takes no new partitions (KIP-1066).
+    /// Whether the directory is cordoned and accepts no new partitions (KIP-1066).
     is_cordoned: AtomicBool,
-    /// The controller knows that it is offline.
+    /// Whether the controller knows that the directory is offline.
     is_told: AtomicBool,
     partition_count: AtomicUsize,
-    /// What its commit journal has of logs that were not opened yet.
+    /// The batches in the commit journal for logs that have not been opened yet.
     copies: DiskMutex<Copies>,
-    /// Opened beforehand: makes names durable while the process can open nothing.
+    /// Opened in advance, so that renames can be made durable even if the process runs out of file
+    /// descriptors.
     file_system: Option<Arc<dyn FileSystem>>,
 }
 
-/// The directory with the metadata log.
+/// The directory that holds the metadata log.
 struct MetadataDir {
     path: PathBuf,
     id: DirectoryId,
     was_clean: bool,
     reserve: Arc<Reserve>,
-    /// Unless it is one of the log directories.
+    /// The locked directory, or `None` if it is also one of the log directories.
     own: Option<LogDirectory>,
 }
 
-/// Every log directory of this broker.
+/// All log directories of this broker.
 pub struct LogDirs {
     disk: Arc<dyn Disk>,
     dirs: Vec<Dir>,
     metadata: MetadataDir,
-    /// `meta.properties` of new directories, to be written by [`LogDirs::begin`].
+    /// The `meta.properties` of new directories, which [`LogDirs::begin`] writes.
     unwritten: Vec<(PathBuf, MetaProperties)>,
-    /// Log directories that could not be read at start.
+    /// Log directories that could not be read at startup.
     unusable: Vec<PathBuf>,
     cluster_id: String,
     previous_epoch: Option<BrokerEpoch>,
-    /// Notified when a directory fails, and when the controller has to learn something else.
+    /// Notified when a directory fails, or when there is something else to report to the controller.
     watch: Arc<Notify>,
-    /// Where each partition lies; also of those that an earlier process left.
+    /// The location of each partition, including those left by an earlier process.
     places: Mutex<Places>,
-    /// Deleted partitions whose removal a stop interrupted.
+    /// Deleted partitions whose removal was interrupted by a shutdown.
     marked: Mutex<Vec<Marked>>,
-    /// Held while a move ends or a partition's directory is taken for deletion: both rename what has its name.
+    /// Held while a move completes or a partition directory is marked for deletion, because both rename that
+    /// directory.
     renaming: DiskMutex<()>,
-    /// What lies elsewhere than the metadata says.
+    /// Replicas whose directory differs from the one in the cluster metadata.
     unrecorded: Mutex<Vec<ReplicaPlace>>,
-    /// Moves that are asked for.
+    /// The requested moves between directories.
     moves: Mutex<BTreeMap<PartitionKey, Arc<Move>>>,
     move_requested: Notify,
-    /// Closed partitions that the applier shall open.
+    /// Closed partitions that the metadata applier must reopen.
     to_reopen: Mutex<Vec<(TopicId, PartitionIndex)>>,
-    /// Partitions that there was no room or no descriptor for.
+    /// Partitions that could not be opened for lack of disk space or file descriptors.
     unopened: Mutex<BTreeSet<(TopicId, PartitionIndex)>>,
 }
 
 impl LogDirs {
-    /// The cluster's id, as every directory's `meta.properties` has it.
+    /// Returns the cluster ID from the directories' `meta.properties`.
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
     }
 
-    /// The broker epoch of a clean stop; `None` after a kill or in a new directory.
+    /// Returns the broker epoch of the last clean shutdown, or `None` after a kill or for a new directory.
     pub fn previous_epoch(&self) -> Option<BrokerEpoch> {
         self.previous_epoch
     }
 
-    /// The directories' states.
+    /// Returns the state of each directory.
     pub fn states(&self) -> impl Iterator<Item = &Arc<DirState>> {
         self.dirs.iter().map(|dir| &dir.state)
     }
 
-    /// Where the metadata log is.
+    /// Returns the path of the metadata log.
     pub fn metadata_path(&self) -> PathBuf {
         self.metadata.path.join(METADATA_DIRECTORY)
     }
 
-    /// The identity of the directory with the metadata log.
+    /// Returns the ID of the directory that holds the metadata log.
     pub fn metadata_directory_id(&self) -> DirectoryId {
         self.metadata.id
     }
 
-    /// True if the last stop was clean for the metadata log's directory.
+    /// Returns whether the metadata log's directory was last shut down cleanly.
     pub fn was_metadata_clean(&self) -> bool {
         self.metadata.was_clean
     }
 
-    /// Lets go of directories that will not be used after all.
+    /// Releases directories that were locked but will not be used.
     pub fn leave(self) {
         let own = self.metadata.own.into_iter();
         self.dirs.into_iter().map(|dir| dir.directory).chain(own).for_each(LogDirectory::leave);
@@ -149,7 +153,7 @@ impl LogDirs {
 }
 
 impl Dir {
-    /// Renames a partition's directory, durably, also while the process can open nothing more.
+    /// Durably renames a partition directory, even if the process has run out of file descriptors.
     fn rename(&self, from: &str, to: &str) -> Result<(), LogError> {
         let renamed = self.directory.rename_partition(from, to);
         let Err(error) = &renamed else { return Ok(()) };

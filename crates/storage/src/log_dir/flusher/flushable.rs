@@ -1,4 +1,4 @@
-//! What a log directory's flusher makes durable, as the flusher sees it: a partition's log.
+//! The interface through which a directory's flusher accesses a partition's log.
 
 use std::sync::Arc;
 
@@ -9,34 +9,37 @@ use klamm_protocol::time::MonoMs;
 use super::IsDirty;
 use crate::log_dir::DirState;
 
-/// A log that is appended to and must be flushed.
+/// A log that receives appends and must be flushed.
 pub(crate) trait Flushable: Send + Sync {
-    /// In which lists of its directory it stands.
+    /// Returns the flags that record which of the directory's dirty lists contain this log.
     fn is_dirty(&self) -> &IsDirty;
-    /// Whose log it is.
+    /// Returns the topic ID and partition index of the log.
     fn key(&self) -> (TopicId, PartitionIndex);
-    /// The directory that it lies in; another one once it has moved.
+    /// Returns the directory that currently holds the log. It changes when the log is moved.
     fn dir(&self) -> Arc<DirState>;
-    /// False if a copy in the commit journal must not count: a follower's log may be cut, and the next start would put back
-    /// what was.
+    /// Returns `false` if a copy in the commit journal must not count as durable. A follower's log may be
+    /// truncated, and the next startup would then restore the truncated batches.
     fn may_be_journaled(&self) -> bool {
         true
     }
-    /// True once it answers nothing any more.
+    /// Returns whether the log has been closed and no longer completes any requests.
     fn is_closed(&self) -> bool;
-    /// The bytes that the next flush has to write, about.
+    /// Returns the approximate number of bytes that the next flush has to write.
     fn unflushed_bytes(&self) -> u64;
-    /// A flush of everything that is written, and the bytes that [`Flushable::flushed`] will be told.
+    /// Starts a flush of everything written so far. Also returns the byte count to pass to
+    /// [`Flushable::flushed`].
     fn begin_commit(&self) -> (u64, FlushJob);
-    /// The same for a round that nobody waits for. Where readers wait for commits, the next one tells them of the bytes.
+    /// Like `begin_commit`, but for a write-back. If readers wait for commits, the bytes are reported to them
+    /// by the next commit instead.
     fn begin_write_back(&self) -> (u64, FlushJob);
-    /// Has the device take most of what a write-back is about to flush, `piece_bytes` at once; not where commits would
-    /// wait for it.
+    /// Writes most of a write-back's data to the device ahead of the flush, `chunk_bytes` at a time. Does
+    /// nothing if commits would have to wait for it.
     fn write_out(&self, job: &FlushJob, piece_bytes: u32) -> Result<(), LogError>;
-    /// A flush that covered `bytes` has published its end.
+    /// Called after a flush that covered `bytes` has published its end offset.
     fn flushed(&self, bytes: u64);
-    /// A flush could not begin. `bytes` are the next one's, and whoever waits for it waits on.
+    /// Called when a flush could not start. The `bytes` carry over to the next flush, and waiters keep
+    /// waiting.
     fn flush_postponed(&self, now: MonoMs, bytes: u64, error: &LogError);
-    /// A flush has failed: nothing that waits for one will ever count.
+    /// Called when a flush has failed. No append that waits for a flush can succeed after this.
     fn flush_failed(&self, error: Arc<LogError>);
 }

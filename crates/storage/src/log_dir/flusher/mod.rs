@@ -1,17 +1,22 @@
-//! Group commit: one flush of a log directory for every append that arrived during the one before.
+//! Group commit: one flush of a log directory covers all appends that arrived during the previous flush.
 //!
-//! A partition that was appended to stands in its directory's dirty set, once. A round takes the whole set, makes
-//! what is new in it durable ([`rounds`]), publishes the durable ends and answers who waits. A waiter who is still
-//! alone on an idle directory once all that was ready has been appended flushes itself, without a hop to another
-//! thread (`storage/src/log_dir/flusher/tests.rs`: `who_is_ready_to_append_is_covered_by_the_same_round`); else the
-//! directory's task does (docs/adr/0002-group-commit.md has the figures). Beside these rounds the segments of what
-//! nobody waits for are flushed ([`write_back`]).
+//! An append adds its partition to the directory's dirty set, unless it is already there. A commit round
+//! takes the entire set, makes the new data durable (see [`rounds`]), publishes the durable end offsets and
+//! completes the waiting appends.
 //!
-//! What it deliberately does not do: decide what counts as acknowledged (that is the partition's), retry.
+//! A waiter first lets all other ready appends run. If it is then still the only waiter on an idle directory,
+//! it flushes inline, which avoids a switch to another thread (see
+//! `ready_appends_are_covered_by_the_same_round` in `storage/src/log_dir/flusher/tests.rs`). Otherwise the
+//! directory's flusher task runs the round. `docs/adr/0002-group-commit.md` has the measurements. Data that
+//! no one is waiting for is flushed concurrently by [`write_back`].
 //!
-//! **Invariants:** one round for waiters and one write-back of a directory at a time; after a failed flush the
-//! directory takes no more appends, and nothing unflushed of it is ever acknowledged or flushed again
-//! (`storage/src/log_dir/flusher/tests.rs`: `behind_a_failed_round_nothing_is_flushed_and_every_answer_is_an_error`).
+//! This module does not decide when an append is acknowledged, which is up to the partition, and it does not
+//! retry failed flushes.
+//!
+//! **Invariants:** a directory runs at most one commit round and one write-back at a time. After a failed
+//! flush, the directory accepts no more appends, and its unflushed data is never acknowledged or flushed
+//! again (see
+//! `after_a_failed_round_nothing_is_flushed_and_every_append_fails` in `storage/src/log_dir/flusher/tests.rs`).
 
 mod flushable;
 mod rounds;
@@ -33,76 +38,80 @@ use crate::turn::{Found, Turn};
 pub(crate) use flushable::Flushable;
 use klamm_host::{DirPressure, Host, Pool};
 
-/// With nobody waiting a round of partitions whose readers see only what is durable starts so
-/// long after the first append. Costs at most 200 flushes a second, each 35 us of CPU.
+/// The delay from the first append to a commit round when there is no waiter, for partitions whose readers
+/// see only durable data. This causes at most 200 flushes per second, at 35 µs of CPU each.
 const COMMIT_DELAY_MS: u64 = 5;
-/// Partitions with page-cache durability are flushed so often: it bounds what recovery reads.
+/// The flush interval for partitions with page cache durability. It limits how much recovery has to read.
 const WRITE_BACK_DELAY_MS: u64 = 1_000;
-/// Unflushed bytes of these above which a round starts at once.
+/// Write-back starts immediately once those partitions have more than this many unflushed bytes.
 const WRITE_BACK_BYTES_MAX: u64 = 64 << 20;
-/// A round of more than this, where other bytes arrive as fast, is followed by the next no sooner than
-/// [`BULK_ROUND_MS`] after its own begin: fewer flushes, and fewer wakes of the producers.
+/// After a round larger than this, the next round starts no sooner than [`BULK_ROUND_MS`] after that round
+/// started. At such a high append rate, this reduces the number of flushes and producer wakeups.
 const BULK_BYTES: u64 = 128 << 10;
 const BULK_ROUND_MS: u64 = 2;
-/// A lone waiter flushes itself up to this many unflushed bytes: more would keep its thread too long.
+/// The most unflushed bytes that a single waiter flushes inline. More would block its thread for too long.
 const INLINE_BYTES_MAX: u64 = 64 << 10;
 
-/// In which of the dirty set's lists a partition stands. Cleared before a round fixes its target: an
-/// append behind that puts the partition there anew.
+/// Flags that record which lists of the dirty set contain a partition. A round clears them before it fixes
+/// its target offset, so that a later append adds the partition again.
 #[derive(Default)]
 pub(crate) struct IsDirty {
     pub(crate) for_commit: AtomicBool,
     pub(crate) for_write_back: AtomicBool,
-    /// Set by rounds for waiters alone, of which there is one at a time.
+    /// Set only by commit rounds, which run one at a time.
     copied: AtomicBool,
 }
 
-/// Partitions with unflushed appends.
+/// The partitions with unflushed appends.
 #[derive(Default)]
 struct Dirty {
-    /// Readers see only what is durable, or a producer waits.
+    /// Partitions whose readers see only durable data, or that have a waiting producer.
     commit: Vec<Arc<dyn Flushable>>,
     commit_due: Option<MonoMs>,
-    /// Nobody waits but recovery.
+    /// Partitions with no waiter, which are flushed only to keep recovery short.
     write_back: Vec<Arc<dyn Flushable>>,
-    /// Their new batches are in the commit journal, and in segments that nobody has flushed.
+    /// Partitions whose new batches are in the commit journal but whose segments have not been flushed.
     copied: Vec<Arc<dyn Flushable>>,
     write_back_due: Option<MonoMs>,
 }
 
 /// The flusher of one log directory.
 pub(crate) struct DirFlusher {
-    /// For the rounds of waiters. Write-back has a handle of its own, because each tells of a lost write once.
+    /// The file system handle for commit rounds. Write-back has its own, because each handle reports a write
+    /// error only once.
     file_system: Option<Arc<dyn FileSystem>>,
     file_system_of_write_back: Option<Arc<dyn FileSystem>>,
-    /// Of flushes alone: a disk that flushes slowly may well take appends quickly.
+    /// Tracks flush latency only, because a disk with slow flushes may still have fast appends.
     pressure: DirPressure,
     dirty: Mutex<Dirty>,
-    /// Appended since the last write-back.
+    /// The number of bytes appended since the last write-back.
     write_back_bytes: AtomicU64,
-    /// Somebody waits for a round that has not begun.
+    /// Whether a waiter needs a round that has not started yet.
     is_wanted: AtomicBool,
-    /// Taken by who runs a round. Who leaves something wants the directory's task woken behind it.
+    /// Held by the thread that runs a round. A queued item requests that the flusher task is woken when the
+    /// round ends.
     round: Turn<(), ()>,
     changed: Notify,
     write_back_changed: Notify,
-    /// Copies of what is new in several partitions; made when such rounds come.
+    /// The commit journal, which stores copies of new batches from several partitions. It is created once a
+    /// round covers more than one partition.
     journal: OnceLock<CommitJournal>,
     wants_journal: AtomicBool,
-    /// Not before, in milliseconds: there was no room for one.
+    /// The earliest time, in milliseconds, to retry creating the journal after there was no space for it.
     journal_after_ms: AtomicU64,
-    /// Segments are being flushed that nobody waits for.
+    /// Whether a write-back is in progress.
     is_writing_back: AtomicBool,
-    /// False while copies of an earlier process are needed.
+    /// `false` while the previous process's journal is still needed.
     may_have_journal: AtomicBool,
     round_count: AtomicU64,
-    /// Of the rounds for waiters: how many, and their microseconds together.
+    /// The number of commit rounds and their total duration in microseconds.
     commits: [AtomicU64; 2],
     is_stopped: AtomicBool,
 }
 
 impl DirFlusher {
-    /// Before the directory's first write: the file system tells only of later failures.
+    /// Creates the flusher. Call this before the first write to the directory, because a file system handle
+    /// reports only the failures that occur after it was opened.
     pub fn new(disk: &dyn Disk, path: &Path) -> Self {
         Self {
             file_system: disk.file_system(path).ok(),
@@ -125,7 +134,8 @@ impl DirFlusher {
         }
     }
 
-    /// For the directory's task, which is woken if another's round must end first.
+    /// Tries to start a round on behalf of the flusher task. If another round is running, returns `false` and
+    /// arranges for the task to be woken when that round ends.
     fn begin_round(&self) -> bool {
         match self.round.take() {
             Found::Free(()) => true,
@@ -137,7 +147,7 @@ impl DirFlusher {
         }
     }
 
-    /// For who has run a round: the next one is the directory's task's.
+    /// Ends the caller's round, and wakes the flusher task if another round is needed.
     fn end_round(&self) {
         let mut is_awaited = false;
         while self.round.give_back(()).is_some() {
@@ -148,7 +158,7 @@ impl DirFlusher {
         }
     }
 
-    /// When the next round should begin.
+    /// Returns the time at which the next round should start.
     fn due<H: Host>(&self, host: &H) -> Option<MonoMs> {
         if self.is_wanted.load(Ordering::SeqCst) {
             return Some(host.mono());
@@ -156,23 +166,24 @@ impl DirFlusher {
         self.locked().commit_due
     }
 
-    /// What somebody may wait for, if it is little.
+    /// Takes the partitions that await a commit, if the flush is small enough to run inline.
     fn take_little(&self) -> Option<Vec<Arc<dyn Flushable>>> {
         let mut dirty = self.locked();
-        // Its segment may be the one that is written back: nobody waits for that on a network worker.
+        // A write-back in progress may be flushing the same segment, and a network worker must not wait for
+        // that.
         let is_little = dirty.commit.len() == 1
             && dirty.commit[0].unflushed_bytes() <= INLINE_BYTES_MAX
             && !self.is_writing_back.load(Ordering::SeqCst);
         is_little.then(|| self.take_commits(&mut dirty))
     }
 
-    /// What somebody may wait for. Whoever comes later wants another round.
+    /// Takes the partitions that await a commit. A later waiter must request another round.
     fn take_commits(&self, dirty: &mut Dirty) -> Vec<Arc<dyn Flushable>> {
         self.is_wanted.store(false, Ordering::SeqCst);
         dirty.commit_due = None;
         let partitions = std::mem::take(&mut dirty.commit);
-        // Swapped, not stored: who found one set and went away has appended before, and this round
-        // must see it.
+        // Use a swap instead of a store to synchronize with an appender that found the flag already set. This
+        // round must see that appender's data.
         for partition in &partitions {
             partition.is_dirty().for_commit.swap(false, Ordering::SeqCst);
         }
@@ -180,25 +191,26 @@ impl DirFlusher {
     }
 
     fn locked(&self) -> MutexGuard<'_, Dirty> {
-        self.dirty.lock().expect("nothing panics in here")
+        self.dirty.lock().expect("mutex poisoned")
     }
 }
 
 impl DirState {
-    /// Rounds that ended.
+    /// Returns the number of completed rounds.
     pub(crate) fn round_count(&self) -> u64 {
         self.flusher.round_count.load(Ordering::SeqCst)
     }
 
-    /// `partition` has unflushed appends that readers or producers wait for.
+    /// Records that `partition` has unflushed appends that readers or producers are waiting for.
     pub(crate) fn add_for_commit<H: Host, F: Flushable + 'static>(&self, host: &H, partition: &Arc<F>) {
-        // Listed already by almost every append: a look at a flag, and no count of references.
+        // The partition is almost always listed already, so the fast path touches only a flag and no
+        // reference count.
         if !partition.is_dirty().for_commit.swap(true, Ordering::SeqCst) {
             self.list_for_commit(host, partition.clone());
         }
     }
 
-    /// As [`DirState::add_for_commit`], for the flusher's own.
+    /// Like [`DirState::add_for_commit`], for a partition that the flusher itself requeues.
     fn add_again<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
         if !partition.is_dirty().for_commit.swap(true, Ordering::SeqCst) {
             self.list_for_commit(host, partition);
@@ -215,17 +227,20 @@ impl DirState {
         }
     }
 
-    /// Somebody waits: a round here and now if the directory is idle and there is little to
-    /// flush, else by the directory's task as soon as it can. A slow directory makes no difference:
-    /// `maybe_slow` lets others have the thread, and the answer still saves the hop back.
+    /// Requests a commit round for a waiter.
     ///
-    /// Who is ready by now to append on this thread does so first. Else each would find itself alone, as long as all of
-    /// them wait for the one that flushes, and no round would ever cover two of them.
+    /// If the directory is idle and there is little to flush, the round runs inline. Otherwise the flusher
+    /// task runs it as soon as possible. This also applies to a slow directory: `maybe_slow` lets other tasks
+    /// keep running, and the response still avoids a switch back from another thread.
+    ///
+    /// This first yields to the tasks that are ready to append on this thread. Otherwise they would all be
+    /// blocked behind the one that flushes, each would then find itself alone, and no round would ever cover
+    /// two of them.
     pub async fn commit<H: Host>(&self, host: &H) {
         tokio::task::yield_now().await;
         if self.flusher.locked().commit.is_empty() {
-            // A round has taken it meanwhile. (Or another appender of the partition is about to list it, and then it
-            // is due soon.)
+            // A round has already taken the partition, or another appender is about to list it, in which case
+            // a round is due soon.
             return;
         }
         match self.flusher.round.take() {
@@ -242,18 +257,18 @@ impl DirState {
                 self.flusher.is_wanted.store(true, Ordering::SeqCst);
                 left.push(());
             }
-            // Nobody closes it.
+            // The lock is never closed.
             Found::Closed => {}
         }
     }
 
-    /// Somebody waits: a round as soon as the directory's task can.
+    /// Requests that the flusher task runs a commit round as soon as possible.
     pub fn want_round(&self) {
         self.flusher.is_wanted.store(true, Ordering::SeqCst);
         self.flusher.changed.notify_one();
     }
 
-    /// The directory's task; ends after [`DirState::stop_flusher`].
+    /// Runs the directory's flusher task until [`DirState::stop_flusher`] is called.
     pub async fn run_flusher<H: Host>(self: Arc<Self>, host: H) {
         tokio::join!(self.run_commits(&host), self.run_write_backs(&host));
     }
@@ -292,12 +307,12 @@ impl DirState {
         }
     }
 
-    /// How many flushes somebody has waited for, and their microseconds together.
+    /// Returns the number of commit rounds and their total duration in microseconds.
     pub fn flushes(&self) -> [u64; 2] {
         self.flusher.commits.each_ref().map(|it| it.load(Ordering::Relaxed))
     }
 
-    /// Ends the task. Whatever is dirty is flushed when the logs are closed.
+    /// Stops the flusher task. Any remaining dirty data is flushed when the logs are closed.
     pub fn stop_flusher(&self) {
         self.flusher.is_stopped.store(true, Ordering::SeqCst);
         self.flusher.changed.notify_one();
@@ -309,7 +324,7 @@ fn unflushed_bytes(partitions: &[Arc<dyn Flushable>]) -> u64 {
     partitions.iter().map(|partition| partition.unflushed_bytes()).sum()
 }
 
-/// Until something has changed, or the time has come.
+/// Waits until `changed` is notified or `due` is reached.
 async fn changed_or_due<H: Host>(host: &H, changed: &Notify, due: Option<MonoMs>) {
     let timer = async {
         match due {

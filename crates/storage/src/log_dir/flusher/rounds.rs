@@ -1,9 +1,10 @@
-//! One round: what it flushes, by which calls, and who hears of it.
+//! A flush round: selects the system calls that make the partitions durable, and reports the results.
 //!
-//! Few files are flushed one by one, many with one sync of their file system. New batches of several partitions go to
-//! the directory's commit journal instead, if it has one (docs/adr/0014-commit-journal.md).
+//! A few files are flushed individually, and many files with a single sync of their file system. If the
+//! directory has a commit journal, new batches from several partitions are written to it instead (see
+//! `docs/adr/0014-commit-journal.md`).
 //!
-//! **Invariant:** a partition whose batches were only copied is listed for write-back before they are.
+//! **Invariant:** a partition is listed for write-back before its batches are written to the journal.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,27 +16,28 @@ use super::Flushable;
 use crate::log_dir::DirState;
 use klamm_host::Host;
 
-/// System calls above which one sync of the file system is cheaper.
+/// Above this many file syncs, one sync of the file system is cheaper.
 const FILE_SYNCS_MAX: usize = 8;
-/// So many file syncs are worth a thread of their own.
+/// The number of file syncs that justifies an additional thread.
 const FILE_SYNCS_PER_THREAD: usize = 2;
-/// A round of more bytes is flushed at once: to write them twice would cost more than it saves.
+/// A larger round bypasses the journal, because writing its data twice would cost more than it saves.
 const JOURNALED_BYTES_MAX: u64 = 1 << 20;
 
-/// What the device is given at once: whoever else needs it waits for no more.
+/// The most data submitted to the device at once, which limits how long other I/O has to wait.
 const WRITE_OUT_BYTES: u32 = 128 << 10;
 
-/// A partition, its bytes that this round makes durable, and how.
+/// A partition, the number of bytes that this round makes durable, and the flush that does so.
 type Job = (Arc<dyn Flushable>, u64, FlushJob);
 
 impl DirState {
-    /// A round of partitions that readers or producers wait for.
+    /// Runs a round for partitions that readers or producers are waiting for.
     pub(super) fn commit_round<H: Host>(&self, host: &H, partitions: Vec<Arc<dyn Flushable>>) {
         let _guard = RoundGuard(self);
         let began_us = host.mono_us();
         let mut jobs = self.begin(host, partitions, |one| one.begin_commit());
         let copies = jobs.iter().filter_map(|(_, _, job)| job.copy_bytes());
-        // One alone is flushed as quickly as it is copied, unless its turn is taken.
+        // Flushing a single partition is as fast as journaling it, unless a write-back may be holding its
+        // flush lock.
         let is_worth_it = jobs.len() > 1 || self.flusher.is_writing_back.load(Ordering::SeqCst);
         if is_worth_it && copies.map(u64::from).sum::<u64>() <= JOURNALED_BYTES_MAX {
             match self.flusher.journal.get() {
@@ -52,7 +54,7 @@ impl DirState {
         took_us.fetch_add(host.mono_us() - began_us, Ordering::Relaxed);
     }
 
-    /// A round that leaves nothing of these partitions unflushed, but for those that come back.
+    /// Runs a round that fully flushes `partitions`, and returns those whose flush was postponed.
     pub(super) fn write_back_round<H: Host>(
         &self,
         host: &H,
@@ -80,11 +82,11 @@ impl DirState {
         for partition in partitions {
             let dir = partition.dir();
             if !std::ptr::eq(&*dir, self) {
-                // It has moved: this file system is not its own any more.
+                // The partition has moved to another directory, which may be on a different file system.
                 dir.add_again(host, partition);
                 dir.want_round();
             } else if let Some(failure) = self.failure() {
-                // Another flush may succeed without what the failed one lost.
+                // Do not flush again: the flush could succeed even though the failed one lost data.
                 partition.flush_failed(failure.clone());
             } else {
                 let (bytes, job) = begin(&*partition);
@@ -94,12 +96,12 @@ impl DirState {
         jobs
     }
 
-    /// Makes copies durable where that is enough; the other jobs come back.
+    /// Writes to the journal the jobs for which that is sufficient, and returns the other jobs.
     fn copy<H: Host>(&self, host: &H, journal: &CommitJournal, jobs: Vec<Job>) -> Vec<Job> {
         let mut round = JournalRound::new();
         let (copied, mut others): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(|(partition, _, job)| {
             let (topic_id, index) = partition.key();
-            // Who cannot be read is flushed, which tells what is wrong.
+            // If the batches cannot be read, fall back to a flush, which reports the error.
             partition.may_be_journaled() && round.add(topic_id, index, job).unwrap_or(false)
         });
         if copied.is_empty() {
@@ -125,7 +127,7 @@ impl DirState {
         others
     }
 
-    /// Nothing is flushed behind a failure.
+    /// Takes the directory offline and fails all `jobs`, because nothing may be flushed after a failure.
     fn fail_all(&self, error: LogError, jobs: &[Job]) {
         self.fail(&error);
         let error = Arc::new(error);
@@ -134,8 +136,8 @@ impl DirState {
         }
     }
 
-    /// Flushes the segments. Those for which there were no descriptors come back: nothing is lost, and who waits for
-    /// them waits on.
+    /// Flushes the segments, and returns the partitions that were postponed for lack of file descriptors.
+    /// Those lose no data, and their waiters keep waiting.
     fn run<H: Host>(
         &self,
         host: &H,
@@ -167,7 +169,8 @@ impl DirState {
                 path: self.path.clone(),
                 source,
             })
-            // XFS may leave the last bytes in the disk's own cache; any file's sync drains it.
+            // XFS may leave the last bytes in the disk's write cache. Syncing any one file flushes that
+            // cache.
             .and_then(|()| jobs.iter().find_map(|(_, _, job)| job.sync_one()).unwrap_or(Ok(())));
         match outcome {
             Err(error) if error.lacks_descriptors() => {
@@ -179,7 +182,7 @@ impl DirState {
             }
             outcome => {
                 if let Err(error) = &outcome {
-                    // At once: another round may hear nothing of it.
+                    // Fail the directory immediately, because another round may not see this error.
                     self.fail(error);
                 }
                 for (partition, bytes, job) in jobs {
@@ -202,17 +205,18 @@ impl DirState {
         let jobs: Vec<Mutex<Option<_>>> = jobs.into_iter().map(|job| Mutex::new(Some(job))).collect();
         let work = || {
             while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let job = job.lock().expect("taken once").take();
+                let job = job.lock().expect("mutex poisoned").take();
                 if let Some(partition) = job.and_then(flush) {
-                    postponed.lock().expect("nothing panics in here").push(partition);
+                    postponed.lock().expect("mutex poisoned").push(partition);
                 }
             }
         };
         host.run_parallel(&work, threads);
-        postponed.into_inner().expect("nothing panics in here")
+        postponed.into_inner().expect("mutex poisoned")
     }
 
-    /// Gives the partition back if it has to wait for another round.
+    /// Reports the result of a flush to its partition. Returns the partition if it must wait for another
+    /// round.
     fn finish<H: Host>(
         &self,
         host: &H,
@@ -222,7 +226,7 @@ impl DirState {
     ) -> Option<Arc<dyn Flushable>> {
         match result {
             Ok(()) => partition.flushed(bytes),
-            // Deleted meanwhile: the directory under its name is gone, and nobody waits for it.
+            // The partition was deleted during the round, so its directory is gone and it has no waiters.
             Err(LogError::Io { source, .. })
                 if source.kind() == std::io::ErrorKind::NotFound && partition.is_closed() => {}
             Err(error) if error.lacks_descriptors() => {
@@ -238,7 +242,8 @@ impl DirState {
     }
 }
 
-/// Held while a round runs. Should it panic, nobody knows what is durable, and who waits must hear of it.
+/// Takes the directory offline if a round panics, because it is then unknown which data is durable and
+/// waiters must receive an error.
 pub(super) struct RoundGuard<'a>(pub(super) &'a DirState);
 
 impl Drop for RoundGuard<'_> {

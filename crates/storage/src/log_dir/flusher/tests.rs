@@ -1,6 +1,7 @@
-//! Rounds at a bad moment: behind a deletion, behind a failure, beside a waiter that flushes itself.
+//! Tests of flush rounds in difficult situations: after a deletion, after a failure, and concurrently with an
+//! inline flush.
 
-#![allow(clippy::disallowed_methods, reason = "the test is about real threads")]
+#![allow(clippy::disallowed_methods, reason = "these tests use real threads")]
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -23,41 +24,51 @@ fn is_sync(operation: &DiskOperation) -> bool {
 }
 
 #[tokio::test]
-async fn a_partition_that_was_deleted_before_its_flush_takes_nothing_offline() {
-    let (host, disk, waker) = (RealHost::new(), MemoryDisk::new(), Arc::<ProduceWaker>::default());
+async fn partition_deleted_before_its_flush_does_not_take_the_directory_offline() {
+    let host = RealHost::new();
+    let disk = MemoryDisk::new();
+    let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
     let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
     assert!(append_one(&host, &partition, &waker));
-    // Its next flush makes names durable, too.
-    partition.with_log(&host, |log| log.snapshot_producers()).await.expect("open").expect("written");
-    drop(partition.close(&host).await.expect("the log"));
-    disk.rename(Path::new("/d/t-0"), Path::new("/d/t-0.x-delete")).expect("renamed");
+    // The new snapshot file makes the next flush sync the directory too.
+    partition
+        .with_log(&host, |log| log.snapshot_producers())
+        .await
+        .expect("the log should be open")
+        .expect("the snapshot should be written");
+    drop(partition.close(&host).await.expect("closing should return the log"));
+    disk.rename(Path::new("/d/t-0"), Path::new("/d/t-0.x-delete")).expect("the rename should succeed");
     let dirty = commits(&dir);
     assert_eq!(dirty.len(), 1);
     dir.commit_round(&host, dirty);
     assert!(!dir.is_offline());
-    // It may have been listed again before it was deleted.
+    // The partition may have been listed again before it was deleted.
     dir.write_back_round(&host, vec![partition]);
     assert!(!dir.is_offline());
-    assert!(waker.take().iter().all(|answer| answer.result.is_err()), "deleted, not durable");
+    assert!(
+        waker.take().iter().all(|answer| answer.result.is_err()),
+        "appends to a deleted partition should fail"
+    );
 }
 
 #[tokio::test]
-async fn behind_a_failed_round_nothing_is_flushed_and_every_answer_is_an_error() {
-    let (host, disk) = (RealHost::new(), MemoryDisk::new());
+async fn after_a_failed_round_nothing_is_flushed_and_every_append_fails() {
+    let host = RealHost::new();
+    let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     let wakers: [Arc<ProduceWaker>; 2] = Default::default();
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
     assert!(append_one(&host, &partitions[0], &wakers[0]));
     let first = commits(&dir);
-    // Appended while the first round fails.
+    // This append arrives while the first round is failing.
     assert!(append_one(&host, &partitions[1], &wakers[1]));
     disk.inject(Fault::Sync(ErrorKind::Other));
     dir.commit_round(&host, first);
     assert!(dir.is_offline());
     let _ = disk.take_journal();
     dir.commit_round(&host, commits(&dir));
-    assert!(!disk.take_journal().iter().any(is_sync), "a flush behind a failed one");
+    assert!(!disk.take_journal().iter().any(is_sync), "nothing should be flushed after a failed flush");
     for (partition, waker) in partitions.iter().zip(&wakers) {
         assert_eq!(partition.view.limits().flushed.offset.0, 0);
         let answers = waker.take();
@@ -66,16 +77,17 @@ async fn behind_a_failed_round_nothing_is_flushed_and_every_answer_is_an_error()
 }
 
 #[tokio::test]
-async fn behind_a_journal_that_cannot_be_flushed_no_log_of_the_round_is() {
-    let (host, disk) = (RealHost::new(), MemoryDisk::new());
+async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
+    let host = RealHost::new();
+    let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     let wakers: [Arc<ProduceWaker>; 2] = Default::default();
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
-    // A copy is enough for the first alone: of the other nothing was flushed yet.
+    // Only the first partition can use the journal, because the other one has never been flushed.
     assert!(append_one(&host, &partitions[0], &wakers[0]));
     dir.commit_round(&host, commits(&dir));
     assert!(wakers[0].take()[0].result.is_ok());
-    let journal = CommitJournal::create(&disk, &dir.path, 4_096).expect("room");
+    let journal = CommitJournal::create(&disk, &dir.path, 4_096).expect("the journal should fit on the disk");
     assert!(dir.flusher.journal.set(journal).is_ok());
     for (partition, waker) in partitions.iter().zip(&wakers) {
         assert!(append_one(&host, partition, waker));
@@ -84,8 +96,8 @@ async fn behind_a_journal_that_cannot_be_flushed_no_log_of_the_round_is() {
     disk.inject(Fault::Sync(ErrorKind::Other));
     dir.commit_round(&host, commits(&dir));
     assert!(dir.is_offline());
-    // The one that failed is not on record.
-    assert!(!disk.take_journal().iter().any(is_sync), "a flush behind a failed one");
+    // The disk does not record the sync that failed.
+    assert!(!disk.take_journal().iter().any(is_sync), "nothing should be flushed after a failed flush");
     for waker in &wakers {
         let answers = waker.take();
         assert!(answers.len() == 1 && answers[0].result.is_err());
@@ -93,8 +105,10 @@ async fn behind_a_journal_that_cannot_be_flushed_no_log_of_the_round_is() {
 }
 
 #[tokio::test]
-async fn a_write_back_gives_the_device_piece_by_piece_and_stops_at_the_first_that_fails() {
-    let (host, disk, waker) = (RealHost::new(), MemoryDisk::new(), Arc::<ProduceWaker>::default());
+async fn write_back_writes_in_chunks_and_stops_at_the_first_failure() {
+    let host = RealHost::new();
+    let disk = MemoryDisk::new();
+    let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::PageCache));
     let write_back = || {
@@ -120,11 +134,13 @@ async fn a_write_back_gives_the_device_piece_by_piece_and_stops_at_the_first_tha
 }
 
 #[tokio::test]
-async fn what_is_due_while_a_waiter_has_the_role_is_flushed_behind_it() {
-    let (host, disk, waker) = (RealHost::new(), MemoryDisk::new(), Arc::<ProduceWaker>::default());
+async fn round_that_becomes_due_during_an_inline_flush_runs_after_it() {
+    let host = RealHost::new();
+    let disk = MemoryDisk::new();
+    let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
     let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
-    // A waiter runs a round, and has taken what it flushes.
+    // Simulate a waiter that is running a round and has already taken its partitions.
     assert!(dir.flusher.begin_round());
     assert!(append_one(&host, &partition, &waker));
     tokio::spawn(dir.clone().run_flusher(host.clone()));
@@ -132,7 +148,7 @@ async fn what_is_due_while_a_waiter_has_the_role_is_flushed_behind_it() {
         if let Some(((), left)) = dir.flusher.round.give_back(()) {
             break left;
         }
-        // Nobody else has run in between: there is one thread.
+        // The runtime has one thread, so no other task has run in between.
         assert!(dir.flusher.begin_round());
         tokio::task::yield_now().await;
     };
@@ -143,42 +159,49 @@ async fn what_is_due_while_a_waiter_has_the_role_is_flushed_behind_it() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), flushed).await.expect("the round was lost");
+    tokio::time::timeout(Duration::from_secs(30), flushed).await.expect("the pending round should run");
     dir.stop_flusher();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lone_waiter_flushes_itself_on_a_slow_directory_too() {
-    let (host, disk, waker) = (RealHost::new(), MemoryDisk::new(), Arc::<ProduceWaker>::default());
+async fn single_waiter_flushes_inline_even_on_a_slow_directory() {
+    let host = RealHost::new();
+    let disk = MemoryDisk::new();
+    let waker = Arc::<ProduceWaker>::default();
     let dir = directory_on(&disk);
     let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
     let slow_ms = DirPressure::SLOW_WRITE_MS;
     dir.flusher.pressure.note_write(host.mono(), host.mono().plus_ms(slow_ms), Some(true));
     assert!(append_one(&host, &partition, &waker));
-    // No task of the directory runs: what is answered was flushed here.
+    // The flusher task is not running, so the append can complete only through an inline flush.
     dir.commit(&host).await;
     let answers = waker.take();
     assert!(answers.len() == 1 && answers[0].result.is_ok());
 }
 
 #[tokio::test]
-async fn who_is_ready_to_append_is_covered_by_the_same_round() {
-    let (host, disk) = (RealHost::new(), MemoryDisk::new());
+async fn ready_appends_are_covered_by_the_same_round() {
+    let host = RealHost::new();
+    let disk = MemoryDisk::new();
     let dir = directory_on(&disk);
     tokio::spawn(dir.clone().run_flusher(host.clone()));
     let producers = (0..8).map(|index| {
         let partition = partition_in(&dir, &disk, index, Durability::Flushed);
-        let (host, dir, waker) = (host.clone(), dir.clone(), Arc::<ProduceWaker>::default());
+        let host = host.clone();
+        let dir = dir.clone();
+        let waker = Arc::<ProduceWaker>::default();
         tokio::spawn(async move {
             assert!(append_one(&host, &partition, &waker));
             dir.commit(&host).await;
-            tokio::time::timeout(Duration::from_secs(30), waker.woken()).await.expect("an answer was lost");
+            tokio::time::timeout(Duration::from_secs(30), waker.woken())
+                .await
+                .expect("the append should complete");
         })
     });
     for producer in producers.collect::<Vec<_>>() {
-        producer.await.expect("answered");
+        producer.await.expect("the producer task should succeed");
     }
-    // It is counted behind its answers.
+    // A round is counted after it completes its appends, so the count may still be 0.
     assert!(dir.round_count() <= 1, "{} rounds", dir.round_count());
     dir.stop_flusher();
 }
@@ -188,7 +211,7 @@ fn a_round_that_panics_takes_the_directory_offline() {
     let dir = directory_on(&MemoryDisk::new());
     let round = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let _guard = rounds::RoundGuard(&dir);
-        panic!("as this test wants it");
+        panic!("intentional panic for this test");
     }));
     assert!(round.is_err() && dir.is_offline());
 }

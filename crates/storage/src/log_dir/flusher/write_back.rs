@@ -1,11 +1,14 @@
-//! Write-back: the segments of what already counts become durable, beside the rounds that somebody waits for.
+//! Write-back: flushes segments whose data has already been acknowledged, concurrently with the commit
+//! rounds.
 //!
-//! It bounds what a start after a kill reads, and what lies in the commit journal; it also makes that journal, once
-//! commits of several partitions at a time have come. What `page_cache` durability has left goes to the device in
-//! pieces, so that others wait for one of them and not for all.
+//! Write-back limits how much recovery reads after a kill, and how much data the commit journal holds. It
+//! also creates the journal once commit rounds cover several partitions. Data left unflushed by `page_cache`
+//! durability is written to the device in chunks, so that other I/O waits for one chunk and not for all of
+//! it.
 //!
-//! **Invariant:** what only the journal has is as safe as what was flushed: a half is emptied only behind a round
-//! that began after its last copy (`broker/src/simulation/commit_journal.rs`).
+//! **Invariant:** data that is durable only in the journal is as safe as flushed data. A half of the journal
+//! is cleared only after a write-back round that started after the last write to that half (see
+//! `broker/src/simulation/commit_journal.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,15 +20,16 @@ use super::{DirFlusher, Flushable, WRITE_BACK_BYTES_MAX, WRITE_BACK_DELAY_MS};
 use crate::log_dir::DirState;
 use klamm_host::{Host, Pool};
 
-/// A half of the journal: at most what is committed within a second, or rounds flush for themselves.
+/// The size of each half of the journal. If more than this is committed within a second, rounds flush the
+/// segments directly.
 const JOURNAL_HALF_BYTES: u32 = 16 << 20;
-/// The journal is made only on a disk with so many times its size to spare.
+/// The journal is created only if the free disk space is at least this many times its size.
 const JOURNAL_ROOM_FACTOR: u64 = 16;
-/// When it is looked again whether there is room.
+/// The delay before checking again whether there is enough space for the journal.
 const JOURNAL_RETRY_MS: u64 = 60_000;
 
 impl DirFlusher {
-    /// Rounds of several partitions come: a journal would serve them.
+    /// Requests the creation of a journal, because rounds are covering several partitions.
     pub(super) fn want_journal<H: Host>(&self, host: &H) {
         let is_due = host.mono().0 >= self.journal_after_ms.load(Ordering::Relaxed);
         let may_have_one = is_due && self.may_have_journal.load(Ordering::Relaxed);
@@ -34,7 +38,7 @@ impl DirFlusher {
         }
     }
 
-    /// No copy of an earlier process is needed any more.
+    /// Allows a journal to be created, because the previous process's journal is no longer needed.
     pub(crate) fn allow_journal(&self) {
         self.may_have_journal.store(true, Ordering::Relaxed);
     }
@@ -63,7 +67,8 @@ impl DirFlusher {
 }
 
 impl DirState {
-    /// `partition` has `bytes` more whose segment nobody waits for; flushed at the latest in `delay_ms`.
+    /// Records that `partition` has `bytes` more unflushed bytes with no waiter. They are flushed within
+    /// `delay_ms`.
     pub(crate) fn add_for_write_back<H: Host, F: Flushable + 'static>(
         &self,
         host: &H,
@@ -84,7 +89,7 @@ impl DirState {
         }
     }
 
-    /// Could not be flushed: tried again with the next write-back.
+    /// Requeues a partition that could not be flushed for the next write-back.
     fn write_back_again<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
         if !partition.is_dirty().for_write_back.swap(true, Ordering::SeqCst) {
             self.flusher.locked().write_back.push(partition);
@@ -92,7 +97,7 @@ impl DirState {
         self.flusher.set_write_back_due(host.mono().plus_ms(WRITE_BACK_DELAY_MS));
     }
 
-    /// Their batches are about to be copied to the journal.
+    /// Lists `partitions` for write-back before their batches are written to the journal.
     pub(super) fn list_copied<'a, H: Host>(
         &self,
         host: &H,
@@ -118,16 +123,18 @@ impl DirState {
                 super::changed_or_due(host, &self.flusher.write_back_changed, due).await;
                 continue;
             }
-            let (dir, host_of_job) = (self.clone(), host.clone());
+            let dir = self.clone();
+            let host_of_job = host.clone();
             let full = unemptied.take();
             unemptied = host.offload(Pool::Flush, move || dir.write_back(&host_of_job, full)).await;
         }
     }
 
-    /// Takes and gives back a half of the journal that could not be emptied yet.
+    /// Runs one write-back. `uncleared` and the return value are a full journal half that could not be
+    /// cleared yet.
     fn write_back<H: Host>(&self, host: &H, unemptied: Option<FullHalf>) -> Option<FullHalf> {
         let journal = self.flusher.journal.get();
-        // First: what is copied from now on is the next round's.
+        // Switch halves first, so that anything journaled from now on belongs to the next write-back.
         let full = unemptied.or_else(|| journal.map(CommitJournal::turn));
         let partitions = self.flusher.take_write_backs();
         self.flusher.is_writing_back.store(true, Ordering::SeqCst);
@@ -153,7 +160,8 @@ impl DirState {
         None
     }
 
-    /// Without one, commits of many partitions are flushes of many files.
+    /// Creates the commit journal if there is enough disk space. Without it, a commit of many partitions
+    /// flushes many files.
     fn make_journal<H: Host>(&self, host: &H) {
         let disk = host.disk();
         let half_bytes = JOURNAL_HALF_BYTES / H::SMALLER_BY;
@@ -168,7 +176,7 @@ impl DirState {
                 Err(error) => self.note(&error),
             }
         }
-        tracing::info!(directory = %self.path.display(), room_bytes, "no room for a commit journal");
+        tracing::info!(directory = %self.path.display(), room_bytes, "not enough disk space for a commit journal; retrying later");
         let retry = host.mono().plus_ms(JOURNAL_RETRY_MS);
         self.flusher.journal_after_ms.store(retry.0, Ordering::Relaxed);
     }
