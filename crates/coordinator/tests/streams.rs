@@ -187,7 +187,7 @@ fn a_task_is_revoked_before_reassignment_and_changes_role_in_place() {
     assert_eq!(told(world, join("a")), "2 [0, 1] []");
     assert_eq!(told(world, join("b")), "3 [] [0]");
     assert_eq!(told(world, beat("a", 2)), "2 [0] [1]");
-    assert_eq!(told(world, owning("a", 2, &[0, 1], &[])), "the response was lost", "the answer was lost");
+    assert_eq!(told(world, owning("a", 2, &[0, 1], &[])), "2 [0] [1]", "the response was lost");
     assert_eq!((told(world, beat("b", 3)), state(world)), ("3".into(), "Reconciling".into()));
     assert_eq!(told(world, owning("a", 2, &[0], &[1])), "3");
     assert_eq!((told(world, beat("b", 3)), state(world)), ("3 [1] [0]".into(), "Stable".into()));

@@ -86,7 +86,7 @@ fn crc_errors_decompression_bombs_and_undecodable_values_report_their_offset_and
         let mut consumer = reader(&peer, "receive.message.max.bytes=100000").await;
         for (words, next) in [
             (["t-0, offset 0", "CRC", "at offset 3"], 3),
-            (["t-0, offset 3", "more than 100000 bytes", "at offset 4"], 4),
+            (["t-0, offset 3", "exceeds 100000 bytes", "at offset 4"], 4),
         ] {
             assert_says(&consumer.poll().await.unwrap_err(), &words);
             assert_eq!(numbers(&mut consumer).await, [0; 0]);

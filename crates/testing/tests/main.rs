@@ -10,6 +10,7 @@ mod old_and_odd;
 mod parallel;
 mod peer;
 mod producer;
+mod quotas;
 mod real_time;
 mod share;
 mod stage;

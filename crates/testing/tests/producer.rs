@@ -312,3 +312,25 @@ fn a_rejected_password_is_retried_after_a_pause() {
         producer.send(Record::to("t")).await.unwrap();
     });
 }
+
+/// The exact counterpart of the check in `e2e/tests/client/doors.sh`, which needs several attempts on a busy machine.
+#[test]
+fn no_request_fails_when_a_sasl_session_ends() {
+    let builder = Cluster::builder()
+        .set("listeners", "PLAINTEXT://:9092,SASL_PLAINTEXT://:9094")
+        .set("advertised.listeners", "PLAINTEXT://n1:9092,SASL_PLAINTEXT://n1:9094")
+        .set("sasl.enabled.mechanisms", "SCRAM-SHA-256")
+        .set("connections.max.reauth.ms", 2_000);
+    builder.simulate(1, async |cluster| {
+        let change = admin::ScramChange::Set(admin::ScramMechanism::Sha256, "secret".to_owned(), 4_096);
+        cluster.admin().alter_users([("ann".to_owned(), change)].into()).await.unwrap().one().unwrap();
+        let properties = "bootstrap.servers=n1:9094 security.protocol=SASL_PLAINTEXT sasl.mechanism=SCRAM-SHA-256 \
+                          sasl.username=ann sasl.password=secret retries=0";
+        let producer = Producer::connect(with(&cluster, properties)).await.unwrap();
+        // The pauses end at different points of a session, and some of them outlast it.
+        for (offset, pause_ms) in (0..).zip((0..=2_600).step_by(130)) {
+            assert_eq!(producer.send(Record::to("t")).await.unwrap().offset, offset);
+            sleep(ms(pause_ms)).await;
+        }
+    });
+}

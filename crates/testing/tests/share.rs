@@ -347,3 +347,67 @@ fn records_that_keep_failing_do_not_slow_down_the_others() {
         assert_eq!(*handled.lock().unwrap(), 900);
     });
 }
+
+/// The exact counterpart of `e2e/tests/queues/Workers.java`, which cannot tell most redeliveries from records that
+/// waited in the client.
+#[test]
+fn only_released_records_are_delivered_again_in_every_mode_and_after_a_kill() {
+    simulate(3, async |cluster| {
+        // For each record, the delivery count and the acknowledgement of each delivery.
+        let deliveries = Mutex::new(BTreeMap::<i64, Vec<(u16, Acknowledge)>>::new());
+        let work = async |(mode, acquire_mode): (&str, &str)| {
+            let properties = format!(
+                "share.acknowledgement.mode={mode} share.acquire.mode={acquire_mode} max.poll.records=20"
+            );
+            let mut consumer = worker(&cluster, &properties).await;
+            loop {
+                let records = consumer.poll().await.unwrap().unwrap();
+                for record in &records {
+                    let number = record.decode::<i64>().unwrap();
+                    let count = record.delivery_count().unwrap();
+                    let is_released = mode == "explicit" && number % 5 == 0 && count == 1;
+                    let kind = if is_released { Acknowledge::Release } else { Acknowledge::Accept };
+                    if mode == "explicit" {
+                        consumer.acknowledge(&record, kind).unwrap();
+                    }
+                    deliveries.lock().unwrap().entry(number).or_default().push((count, kind));
+                }
+                sleep(ms(100)).await;
+                // The other acknowledgements are sent with the next fetch.
+                if records.iter().count() % 2 == 1 {
+                    consumer.commit().await.unwrap();
+                }
+            }
+        };
+        let produce = async {
+            for round in 0..40 {
+                fill(&cluster, round * 15..(round + 1) * 15).await;
+                if round == 20 {
+                    sleep(ms(10_000)).await;
+                    assert_eq!(lag(&cluster).await, Some(0));
+                    cluster.kill(1);
+                    cluster.restart(1).await;
+                    sleep(ms(10_000)).await;
+                }
+            }
+            // Longer than a lock lasts, so that any unacknowledged record would be delivered again.
+            sleep(ms(90_000)).await;
+        };
+        queue(&cluster, 0).await;
+        let modes = ["implicit", "explicit"]
+            .into_iter()
+            .flat_map(|mode| [(mode, "batch_optimized"), (mode, "record_limit")]);
+        tokio::select! { biased;
+            () = Box::pin(produce) => {}
+            _ = futures_util::future::join_all(modes.map(work)) => {}
+        }
+        let deliveries = deliveries.into_inner().unwrap();
+        assert!(deliveries.keys().copied().eq(0..600));
+        let accepted = vec![(1, Acknowledge::Accept)];
+        let released_once = vec![(1, Acknowledge::Release), (2, Acknowledge::Accept)];
+        for (number, seen) in &deliveries {
+            assert!(*seen == accepted || *seen == released_once, "record {number}: {seen:?}");
+        }
+        assert!(deliveries.values().any(|seen| *seen == released_once));
+    });
+}

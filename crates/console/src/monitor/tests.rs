@@ -180,3 +180,34 @@ fn a_share_group_whose_state_is_lost_is_an_error() {
         assert_eq!(it.monitor.lag.get().group("g").unwrap().status(), Status::Err);
     });
 }
+
+/// The exact counterpart of the check in `e2e/tests/client/lag.sh`, which gets a second attempt on a busy machine.
+#[test]
+fn the_age_of_the_oldest_unread_record_is_right_to_within_a_round_at_any_rate() {
+    const ROUND_MS: i64 = 10_000;
+    watch(async |it| {
+        let runtime = it.cluster.runtime();
+        it.commit(0).await;
+        // The time at which each offset was written.
+        let mut timestamps = Vec::new();
+        for records_per_round in [1, 0, 0, 20, 400, 20] {
+            for _ in 0..records_per_round {
+                timestamps.push(runtime.wall().0);
+                it.write(0).await;
+                tokio::time::sleep(Duration::from_millis(ROUND_MS as u64 / 2 / records_per_round)).await;
+            }
+            pass(5).await;
+            it.monitor.round().await;
+        }
+        for offset in [0, 1, 11, 21, 220, 421, 440] {
+            it.commit(offset).await;
+            it.after(1).await;
+            let age_ms = it.monitor.lag.get().group("g").unwrap().age_ms().unwrap();
+            let true_age_ms = runtime.wall().0 - timestamps[offset as usize];
+            assert!(
+                (age_ms - true_age_ms).abs() <= ROUND_MS,
+                "offset {offset}: {age_ms} ms, not {true_age_ms} ms"
+            );
+        }
+    });
+}
