@@ -1,51 +1,51 @@
-//! Judges a history: everything that exactly-once rules out, each under its name.
+//! Checks a history for violations of exactly-once semantics and reports each as an [`Anomaly`].
 //!
-//! What it deliberately does not do: ask which of two transactions that were open at the same time comes first in a
-//! partition. Kafka leaves that open (see `order`).
+//! The check deliberately does not constrain the order of two concurrent transactions within a partition,
+//! because Kafka leaves it undefined (see `order`).
 
 use super::history::{Copy, History, Outcome, Place, Reads, Record, Transaction, TransactionId, Write};
 use super::order::{self, Spans};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Something that must not be.
+/// A violation of exactly-once semantics.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "the variants say what their fields are")]
+#[allow(missing_docs, reason = "the documentation of each variant explains its fields")]
 pub enum Anomaly {
-    /// A committed transaction's record (or one that was acknowledged without a transaction) is not to be read.
+    /// A record from a committed transaction, or an acknowledged non-transactional record, cannot be read.
     LostWrite { transaction: Option<TransactionId>, place: Place, value: u64 },
-    /// A record was acknowledged at an offset where it is not.
+    /// A record is not at the offset at which it was acknowledged.
     AcknowledgedElsewhere { place: Place, offset: i64, value: u64 },
-    /// A record of an aborted transaction was read by read_committed.
+    /// A `read_committed` consumer read a record of an aborted transaction.
     AbortedRead { transaction: TransactionId, place: Place, offset: i64 },
-    /// Of a transaction whose end nobody knows, some records were read and others not.
+    /// Only some records of a transaction with an unknown outcome were read.
     Torn { transaction: TransactionId, read: usize, written: usize },
-    /// A record that its transaction did not write.
+    /// A record names a transaction that did not write it.
     Stranger { place: Place, offset: i64, value: u64 },
-    /// The same record stands there twice: in a log, or among committed records of a topic.
+    /// The same record appears twice, either in one log or among the committed records of a topic.
     Duplicate { place: Place, offsets: (i64, i64), value: u64 },
-    /// An input that was not copied.
+    /// An input record was not copied.
     LostCopy { input: Place, offset: i64, value: u64 },
-    /// A copy of what is no input.
+    /// An output record has no corresponding input record.
     InventedCopy { output: Place, offset: i64, value: u64 },
-    /// A copy behind that of a later input.
+    /// A copy appears after the copy of a later input record.
     DisorderedCopy { output: Place, offset: i64, value: u64 },
-    /// The group's offset does not lie behind the last input.
+    /// The group's committed offset is not past the last input record.
     PositionLags { input: Place, committed: Option<i64>, last: i64 },
-    /// Offsets that do not rise.
+    /// Offsets do not strictly increase.
     OffsetsFall { place: Place, offset: i64 },
-    /// What read_committed saw at this offset is not in the log.
+    /// The record that a `read_committed` consumer saw at this offset is not in the log.
     NotInLog { place: Place, offset: i64 },
-    /// A reader in the middle of it all saw something else at this offset than readers at the end.
+    /// A consumer that ran during the round saw a different record at this offset than the final read did.
     ReadsDiffer { place: Place, offset: i64 },
-    /// The last stable offset stays below the end although nothing is open.
+    /// The last stable offset stays below the high watermark although no transaction is open.
     StableOffsetStuck { place: Place, last_stable_offset: i64, end: i64 },
-    /// A commit succeeded although another client had taken the transactional id over.
+    /// A commit succeeded although another client had taken over the transactional ID.
     FencedCommit { transaction: TransactionId },
-    /// Transactions that lie before each other in a circle, by partitions or by time.
+    /// The order of these transactions, by partition offsets or by time, forms a cycle.
     Cycle { transactions: Vec<TransactionId> },
 }
 
-/// Everything that is wrong with `history`.
+/// Returns all anomalies in `history`.
 pub fn check(history: &History) -> Vec<Anomaly> {
     let mut found = BTreeSet::new();
     for (place, reads) in &history.partitions {
@@ -78,7 +78,8 @@ fn check_offsets(place: &Place, reads: &Reads, found: &mut BTreeSet<Anomaly>) {
     }
 }
 
-/// A reader that got as far as some offset has seen what everybody sees up to there.
+/// Checks that each consumer that ran during the round saw the same records as the final read, up to the last
+/// offset that it reached.
 fn check_live(place: &Place, reads: &Reads, found: &mut BTreeSet<Anomaly>) {
     let expected = by_offset(&reads.committed);
     for live in &reads.live {
@@ -92,7 +93,7 @@ fn check_live(place: &Place, reads: &Reads, found: &mut BTreeSet<Anomaly>) {
     }
 }
 
-/// Whether what was written is there, or is not, as the transaction's end says.
+/// Checks that each written record is present or absent as its transaction's outcome requires.
 fn check_writes(history: &History, found: &mut BTreeSet<Anomaly>) {
     let committed = Contents::of(history, |reads| &reads.committed);
     let raw = Contents::of(history, |reads| &reads.raw);
@@ -101,7 +102,8 @@ fn check_writes(history: &History, found: &mut BTreeSet<Anomaly>) {
     let transactional = transactional
         .flat_map(|(id, transaction)| transaction.writes.iter().map(move |write| (Some(id), write)));
     for (id, write) in plain.chain(transactional) {
-        let (place, value) = (&write.place, write.value);
+        let place = &write.place;
+        let value = write.value;
         if let Some(offset) = write.offset
             && !raw.at(place, id, value).contains(&offset)
         {
@@ -128,19 +130,22 @@ fn check_writes(history: &History, found: &mut BTreeSet<Anomaly>) {
     }
 }
 
-/// Whether what was read was written, and by nobody who aborted.
+/// Checks that each record that was read was also written, and that no committed read comes from an aborted
+/// transaction.
 fn check_origins(history: &History, found: &mut BTreeSet<Anomaly>) {
     for (place, reads) in &history.partitions {
         for (record, id) in labelled(&reads.raw).chain(labelled(&reads.committed)) {
             let writes = history.transactions.get(id).map_or(&[][..], |transaction| &transaction.writes);
             if !writes.iter().any(|write| write.value == record.value && write.place == *place) {
-                let (offset, value) = (record.offset, record.value);
+                let offset = record.offset;
+                let value = record.value;
                 found.insert(Anomaly::Stranger { place: place.clone(), offset, value });
             }
         }
         for (Record { offset, .. }, id) in labelled(&reads.committed) {
             if history.transactions.get(id).is_some_and(|by| by.outcome == Outcome::Aborted) {
-                let (transaction, offset) = (id.clone(), *offset);
+                let transaction = id.clone();
+                let offset = *offset;
                 found.insert(Anomaly::AbortedRead { transaction, place: place.clone(), offset });
             }
         }
@@ -176,10 +181,12 @@ fn check_copy(history: &History, copy: &Copy, found: &mut BTreeSet<Anomaly>) {
     };
     let copied: BTreeSet<u64> = outputs().map(|(_, record)| record.value).collect();
     for record in input.iter().filter(|record| !copied.contains(&record.value)) {
-        let (input, offset, value) = (copy.input.clone(), record.offset, record.value);
+        let input = copy.input.clone();
+        let offset = record.offset;
+        let value = record.value;
         found.insert(Anomaly::LostCopy { input, offset, value });
     }
-    // An output may hold copies of other inputs of the same topic.
+    // An output partition may also hold copies from other partitions of the same input topic.
     let inputs_of_all: BTreeSet<u64> = history
         .copies
         .iter()
@@ -188,7 +195,9 @@ fn check_copy(history: &History, copy: &Copy, found: &mut BTreeSet<Anomaly>) {
         .collect();
     let mut highest = BTreeMap::new();
     for (place, Record { offset, value, .. }) in outputs() {
-        let (output, offset, value) = (place.clone(), *offset, *value);
+        let output = place.clone();
+        let offset = *offset;
+        let value = *value;
         match inputs.get(&value) {
             Some(at) if highest.get(place).is_some_and(|highest| highest > at) => {
                 found.insert(Anomaly::DisorderedCopy { output, offset, value });
@@ -203,12 +212,13 @@ fn check_copy(history: &History, copy: &Copy, found: &mut BTreeSet<Anomaly>) {
     if let Some(last) = input.last().map(|record| record.offset)
         && copy.committed_offset.is_none_or(|committed| committed <= last)
     {
-        let (input, committed) = (copy.input.clone(), copy.committed_offset);
+        let input = copy.input.clone();
+        let committed = copy.committed_offset;
         found.insert(Anomaly::PositionLags { input, committed, last });
     }
 }
 
-/// Where the transactions that took effect lie, in each partition and in time.
+/// Returns the spans of the transactions that took effect: one axis for each partition, and one for time.
 fn axes(history: &History) -> Vec<Spans> {
     let mut axes = Vec::new();
     let mut effective = BTreeSet::new();
@@ -235,14 +245,14 @@ fn by_offset(records: &[Record]) -> BTreeMap<i64, &Record> {
     records.iter().map(|record| (record.offset, record)).collect()
 }
 
-/// Where each record stands.
+/// An index from a record's partition, transaction and value to the offsets at which it appears.
 struct Contents<'a>(BTreeMap<(&'a Place, Option<&'a TransactionId>, u64), Vec<i64>>);
 
 impl<'a> Contents<'a> {
-    fn of(history: &'a History, of: impl Fn(&'a Reads) -> &'a Vec<Record>) -> Self {
+    fn of(history: &'a History, select: impl Fn(&'a Reads) -> &'a Vec<Record>) -> Self {
         let mut contents: BTreeMap<_, Vec<i64>> = BTreeMap::new();
         for (place, reads) in &history.partitions {
-            for Record { offset, value, transaction } in of(reads) {
+            for Record { offset, value, transaction } in select(reads) {
                 contents.entry((place, transaction.as_ref(), *value)).or_default().push(*offset);
             }
         }

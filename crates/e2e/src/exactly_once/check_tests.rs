@@ -1,4 +1,5 @@
-//! Hand-made histories: a good one passes, and each anomaly is found in one that has it, and nothing else with it.
+//! Tests with handcrafted histories. A valid history passes, and a history with one defect produces exactly
+//! the expected anomalies.
 
 use super::*;
 
@@ -10,8 +11,11 @@ fn id(client: &str, number: u64) -> TransactionId {
     TransactionId { client: client.to_owned(), number }
 }
 
-/// Two generators write 1, 2 and 3 (2 alone by a transaction that aborts, 4 by nobody knows whom); a copier moves them
-/// in two transactions to a partition of its own and to one that all share.
+/// A history under construction.
+///
+/// In the valid history, two generators write 1, 2 and 3. Only the transaction that writes 2 aborts, and no
+/// transaction writes 4. A copier copies the committed records in two transactions, to its own partition and
+/// to a shared one.
 ///
 /// ```text
 /// in-0   0: 1@g/0   1: 2@g/1   2: abort   3: 3@h/0   4: commit
@@ -35,11 +39,12 @@ impl Script {
         script.reads("out", 9, &[(0, 3, "c", 1)], &[], 2);
         let outputs = vec![place("out", 0), place("out", 9)];
         script.history.copies.push(Copy { input: place("in", 0), outputs, committed_offset: Some(4) });
-        // A plain record beside it all.
+        // Add one non-transactional record.
         let write = Write { place: place("plain", 0), value: 8, offset: Some(0) };
         script.history.plain.push(write);
         let record = Record { offset: 0, value: 8, transaction: None };
-        let (committed, raw) = (vec![record.clone()], vec![record]);
+        let committed = vec![record.clone()];
+        let raw = vec![record];
         let reads = Reads { committed, raw, live: Vec::new(), last_stable_offset: 1, end: 1 };
         script.history.partitions.insert(place("plain", 0), reads);
         script
@@ -93,11 +98,11 @@ impl Script {
     }
 
     fn at(&mut self, topic: &str, partition: i32) -> &mut Reads {
-        self.history.partitions.get_mut(&place(topic, partition)).expect("a partition of the script")
+        self.history.partitions.get_mut(&place(topic, partition)).expect("the partition is in the fixture")
     }
 
     fn of(&mut self, client: &str, number: u64) -> &mut Transaction {
-        self.history.transactions.get_mut(&id(client, number)).expect("a transaction of the script")
+        self.history.transactions.get_mut(&id(client, number)).expect("the transaction is in the fixture")
     }
 
     fn finds(&self) -> Vec<Anomaly> {
@@ -106,7 +111,7 @@ impl Script {
 }
 
 #[test]
-fn a_good_history_passes() {
+fn a_valid_history_has_no_anomalies() {
     assert_eq!(Script::good().finds(), []);
     assert_eq!(check(&History::default()), []);
 }
@@ -123,7 +128,7 @@ fn a_committed_record_that_is_not_read_is_lost() {
 }
 
 #[test]
-fn a_plain_record_that_is_gone_is_lost() {
+fn a_missing_non_transactional_record_is_lost() {
     let mut script = Script::good();
     script.at("plain", 0).committed.clear();
     script.at("plain", 0).raw.clear();
@@ -133,7 +138,7 @@ fn a_plain_record_that_is_gone_is_lost() {
 }
 
 #[test]
-fn an_acknowledged_record_is_where_it_was_said_to_be_even_if_aborted() {
+fn an_aborted_record_must_still_be_at_its_acknowledged_offset() {
     let mut script = Script::good();
     script.of("g", 1).writes[0].offset = Some(2);
     let found = Anomaly::AcknowledgedElsewhere { place: place("in", 0), offset: 2, value: 2 };
@@ -141,7 +146,7 @@ fn an_acknowledged_record_is_where_it_was_said_to_be_even_if_aborted() {
 }
 
 #[test]
-fn an_aborted_record_that_is_read() {
+fn detects_a_read_of_an_aborted_record() {
     let mut script = Script::good();
     script.of("h", 0).outcome = Outcome::Aborted;
     let found = Anomaly::AbortedRead { transaction: id("h", 0), place: place("in", 0), offset: 3 };
@@ -149,7 +154,7 @@ fn an_aborted_record_that_is_read() {
 }
 
 #[test]
-fn a_transaction_of_unknown_end_is_whole_or_absent() {
+fn a_transaction_with_an_unknown_outcome_must_be_complete_or_absent() {
     let mut script = Script::good();
     script.of("c", 1).outcome = Outcome::Unknown;
     assert_eq!(script.finds(), []);
@@ -158,11 +163,11 @@ fn a_transaction_of_unknown_end_is_whole_or_absent() {
     assert_eq!(script.finds(), [Anomaly::Torn { transaction: id("c", 1), read: 1, written: 2 }]);
     script.of("g", 1).outcome = Outcome::Unknown;
     script.of("c", 1).writes.pop();
-    assert_eq!(script.finds(), [], "its only record is not read: it aborted");
+    assert_eq!(script.finds(), [], "a transaction with no visible records counts as aborted");
 }
 
 #[test]
-fn a_record_that_its_transaction_did_not_write() {
+fn detects_a_record_that_its_transaction_did_not_write() {
     let mut script = Script::good();
     script.of("g", 1).writes.clear();
     let found = Anomaly::Stranger { place: place("in", 0), offset: 1, value: 2 };
@@ -170,25 +175,25 @@ fn a_record_that_its_transaction_did_not_write() {
 }
 
 #[test]
-fn an_input_copied_twice() {
+fn detects_an_input_that_is_copied_twice() {
     let mut script = Script::good();
     script.transaction(("c", 2), Outcome::Committed, (14, 15), &[("out", 9, 1, Some(2))]);
     script.reads("out", 9, &[(0, 3, "c", 1), (2, 1, "c", 2)], &[], 4);
     let found = Anomaly::Duplicate { place: place("out", 9), offsets: (0, 2), value: 1 };
-    // 1 stands behind 3 now.
+    // The second copy of 1 also comes after the copy of 3.
     let disordered = Anomaly::DisorderedCopy { output: place("out", 9), offset: 2, value: 1 };
     assert_eq!(script.finds(), [found, disordered]);
 }
 
 #[test]
-fn a_record_appended_twice_in_one_aborted_transaction() {
+fn detects_a_duplicate_within_an_aborted_transaction() {
     let mut script = Script::good();
     script.reads("in", 0, &[(0, 1, "g", 0), (3, 3, "h", 0)], &[(1, 2, "g", 1), (2, 2, "g", 1)], 5);
     assert_eq!(script.finds(), [Anomaly::Duplicate { place: place("in", 0), offsets: (1, 2), value: 2 }]);
 }
 
 #[test]
-fn an_input_that_is_not_copied() {
+fn detects_an_input_that_is_not_copied() {
     let mut script = Script::good();
     script.of("c", 1).outcome = Outcome::Aborted;
     script.reads("out", 9, &[], &[(0, 3, "c", 1)], 2);
@@ -197,7 +202,7 @@ fn an_input_that_is_not_copied() {
 }
 
 #[test]
-fn a_copy_of_what_is_no_input() {
+fn detects_a_copy_without_an_input() {
     let mut script = Script::good();
     script.of("c", 1).writes[0].value = 2;
     script.reads("out", 9, &[(0, 2, "c", 1)], &[], 2);
@@ -207,7 +212,7 @@ fn a_copy_of_what_is_no_input() {
 }
 
 #[test]
-fn copies_in_the_wrong_order() {
+fn detects_copies_in_the_wrong_order() {
     let mut script = Script::good();
     script.history.transactions.remove(&id("c", 1));
     script.of("c", 0).writes = [(3, 0), (1, 1)]
@@ -220,7 +225,7 @@ fn copies_in_the_wrong_order() {
 }
 
 #[test]
-fn a_group_offset_that_stays_behind() {
+fn detects_a_lagging_committed_offset() {
     for committed in [None, Some(3)] {
         let mut script = Script::good();
         script.history.copies[0].committed_offset = committed;
@@ -229,14 +234,14 @@ fn a_group_offset_that_stays_behind() {
 }
 
 #[test]
-fn offsets_that_fall() {
+fn detects_decreasing_offsets() {
     let mut script = Script::good();
     script.at("in", 0).raw.swap(0, 1);
     assert_eq!(script.finds(), [Anomaly::OffsetsFall { place: place("in", 0), offset: 0 }]);
 }
 
 #[test]
-fn a_committed_read_of_what_the_log_does_not_have() {
+fn detects_a_committed_read_that_is_not_in_the_log() {
     let mut script = Script::good();
     script.of("c", 0).writes[0].offset = None;
     script.at("out", 0).raw.clear();
@@ -244,7 +249,7 @@ fn a_committed_read_of_what_the_log_does_not_have() {
 }
 
 #[test]
-fn a_live_reader_that_saw_something_else() {
+fn detects_a_live_read_that_differs_from_the_final_read() {
     let aborted = Record { offset: 1, value: 2, transaction: Some(id("g", 1)) };
     let mut script = Script::good();
     script.at("in", 0).live[0].insert(1, aborted);
@@ -253,11 +258,11 @@ fn a_live_reader_that_saw_something_else() {
     script.at("in", 0).live[0].remove(0);
     assert_eq!(script.finds(), [Anomaly::ReadsDiffer { place: place("in", 0), offset: 0 }]);
     script.at("in", 0).live[0].clear();
-    assert_eq!(script.finds(), [], "it did not get as far");
+    assert_eq!(script.finds(), [], "a consumer that stopped early is not an anomaly");
 }
 
 #[test]
-fn a_stable_offset_that_stays_behind() {
+fn detects_a_stuck_last_stable_offset() {
     let mut script = Script::good();
     script.at("in", 0).last_stable_offset = 3;
     let found = Anomaly::StableOffsetStuck { place: place("in", 0), last_stable_offset: 3, end: 5 };
@@ -265,16 +270,16 @@ fn a_stable_offset_that_stays_behind() {
 }
 
 #[test]
-fn a_fenced_client_that_commits() {
+fn detects_a_commit_by_a_fenced_client() {
     let mut script = Script::good();
     script.of("c", 1).is_fenced = true;
     assert_eq!(script.finds(), [Anomaly::FencedCommit { transaction: id("c", 1) }]);
     script.of("g", 1).is_fenced = true;
-    assert_eq!(script.finds().len(), 1, "one that aborted is as it should be");
+    assert_eq!(script.finds().len(), 1, "a fenced transaction that aborted is not an anomaly");
 }
 
 #[test]
-fn transactions_in_opposite_orders() {
+fn detects_transactions_in_opposite_orders_in_two_partitions() {
     let two_partitions = |other: &[(i64, u64, &str, u64)]| {
         let mut script = Script { history: History::default() };
         let writes = |offset: i64, value| [("a", 0, value, Some(offset)), ("b", 0, value + 10, None)];
@@ -290,13 +295,13 @@ fn transactions_in_opposite_orders() {
 }
 
 #[test]
-fn a_transaction_that_lies_before_one_that_ended_earlier() {
+fn detects_a_log_order_that_contradicts_real_time() {
     let mut script = Script { history: History::default() };
     script.transaction(("x", 0), Outcome::Committed, (1, 2), &[("a", 0, 1, Some(1))]);
     script.transaction(("x", 1), Outcome::Committed, (3, 4), &[("a", 0, 2, Some(0))]);
     script.reads("a", 0, &[(0, 2, "x", 1), (1, 1, "x", 0)], &[], 4);
     assert_eq!(script.finds(), [Anomaly::Cycle { transactions: vec![id("x", 0), id("x", 1)] }]);
-    // While both are open, either order is Kafka's.
+    // Kafka allows either order for concurrent transactions.
     script.of("x", 1).began = 2;
     assert_eq!(script.finds(), []);
 }

@@ -1,8 +1,12 @@
-//! A transactional producer that writes down what it did, over as many librdkafka instances as it takes.
+//! A transactional producer that records its operations in the journal. It replaces its librdkafka instance
+//! as often as necessary.
 //!
-//! Invariants: what is written down as aborted was never asked to commit, or its abort was answered; what is written
-//! down as committed had its commit answered. After anything but a commit the next transaction begins on an instance
-//! whose predecessor's transaction is over.
+//! Invariants:
+//!
+//! - A transaction is recorded as aborted only if no commit was requested or the abort was acknowledged.
+//! - A transaction is recorded as committed only if the commit was acknowledged.
+//! - After any outcome other than a commit, the next transaction begins only when the previous instance's
+//!   transaction has ended.
 
 use super::history::{Outcome, Place, Transaction, TransactionId, Write};
 use super::journal::Journal;
@@ -14,19 +18,19 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// One call; what takes longer is asked for again.
+/// The timeout for one librdkafka call. A call that times out is retried.
 const CALL: Duration = Duration::from_secs(3);
 
-/// What a round sets for all clients.
+/// The settings that all clients of a round share.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where they begin.
+    /// The bootstrap servers.
     pub bootstrap: String,
     /// How long a transaction may stay open.
     pub transaction_timeout_ms: u32,
 }
 
-/// See the module.
+/// A transactional producer that records its transactions in a [`Journal`].
 pub struct Client<'a> {
     settings: &'a Settings,
     journal: &'a Journal,
@@ -40,18 +44,18 @@ pub struct Client<'a> {
 struct Open {
     number: u64,
     began: u64,
-    /// With the number under which its delivery is told.
+    /// The records sent so far, each with the number that identifies its delivery result.
     writes: Vec<(usize, Write)>,
-    /// A call failed, so that it can only be aborted.
+    /// Whether a call failed, in which case the transaction can only be aborted.
     has_failed: bool,
     remarks: Vec<String>,
 }
 
 impl<'a> Client<'a> {
-    /// Takes the transactional id over from whoever had it.
+    /// Creates a client that takes over the transactional ID from any previous producer.
     ///
     /// # Panics
-    /// When that does not succeed before the round must be over.
+    /// Panics if that does not succeed before the round's deadline.
     pub fn new(settings: &'a Settings, journal: &'a Journal, id: &str) -> Self {
         let producer = successor(settings, journal, id);
         Self { settings, journal, id: id.to_owned(), producer, next_number: 0, next_delivery: 0, open: None }
@@ -77,11 +81,11 @@ impl<'a> Client<'a> {
     /// Sends a record in the open transaction.
     ///
     /// # Panics
-    /// Without one.
+    /// Panics if no transaction is open.
     pub fn write(&mut self, place: &Place, value: u64) {
         let delivery = self.next_delivery;
         self.next_delivery += 1;
-        let open = self.open.as_mut().expect("a transaction");
+        let open = self.open.as_mut().expect("a transaction is open");
         let payload = format!("{value} {}/{}", self.id, open.number);
         let record = BaseRecord::<[u8], [u8], _>::with_opaque_to(&place.topic, Box::new(delivery))
             .partition(place.partition)
@@ -90,18 +94,19 @@ impl<'a> Client<'a> {
         open.writes.push((delivery, Write { place: place.clone(), value, offset: None }));
     }
 
-    /// Sends the group's next offset of `place` in the open transaction.
+    /// Adds the group's next offset for `topic_partition` to the open transaction.
     ///
     /// # Panics
-    /// Without one.
+    /// Panics if no transaction is open.
     pub fn write_offset(&mut self, place: &Place, offset: i64, group: ConsumerGroupMetadata) {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(&place.topic, place.partition, Offset::Offset(offset)).expect("an offset");
         let offsets = Arc::new((list, group));
         loop {
-            // The call may never return once its coordinator has left the cluster (docs/transactions.md).
-            let ((sender, answer), producer, offsets) =
-                (mpsc::channel(), self.producer.clone(), offsets.clone());
+            // The call may never return if its coordinator has left the cluster (see docs/transactions.md).
+            let (sender, answer) = mpsc::channel();
+            let producer = self.producer.clone();
+            let offsets = offsets.clone();
             std::thread::spawn(move || {
                 let sent = producer.send_offsets_to_transaction(&offsets.0, &offsets.1, CALL);
                 drop(producer);
@@ -117,12 +122,12 @@ impl<'a> Client<'a> {
                 }
                 Err(_) => self.renew(),
             }
-            self.open.as_mut().expect("a transaction").has_failed = true;
+            self.open.as_mut().expect("a transaction is open").has_failed = true;
             return;
         }
     }
 
-    /// Commits, or aborts what cannot be committed.
+    /// Commits the open transaction, or aborts it if it cannot be committed.
     pub fn commit(&mut self) -> Outcome {
         if self.open.as_ref().is_some_and(|open| open.has_failed) {
             return self.abort();
@@ -138,26 +143,27 @@ impl<'a> Client<'a> {
                     self.renew();
                     return self.end(Outcome::Unknown, false);
                 }
-                // Either a flush that takes too long, or a commit that is under way.
+                // Either the flush timed out or the commit is still in progress, so retry.
                 _ => {}
             }
         }
         self.end(Outcome::Committed, false)
     }
 
-    /// Waits until everything sent is answered, or a call's time is over.
+    /// Waits until all sent records have delivery results, or until the call timeout expires.
     pub fn settle(&self) {
-        // The client's own flush looks ten times a second, which would be most of a transaction's time.
+        // The client's own flush polls only ten times a second, which would dominate the duration of a
+        // transaction.
         let all = || (self.producer.in_flight_count() == 0).then_some(());
         crate::wait::until_by(Instant::now() + CALL, all);
     }
 
-    /// Aborts; if the broker will not hear of it, the next instance sees to it.
+    /// Aborts the open transaction. If the broker rejects the abort, the next producer instance aborts it.
     pub fn abort(&mut self) -> Outcome {
         self.abort_or(Outcome::Aborted)
     }
 
-    /// As [`Self::abort`], and says how it ended if the abort has no answer.
+    /// Like [`Self::abort`], but records `outcome` if the abort is not acknowledged.
     fn abort_or(&mut self, outcome: Outcome) -> Outcome {
         while let Err(error) = self.producer.abort_transaction(CALL) {
             self.remark("abort", &error);
@@ -172,20 +178,22 @@ impl<'a> Client<'a> {
         self.end(Outcome::Aborted, false)
     }
 
-    /// Ends without a word, whatever is on its way; the next instance finds an open transaction.
+    /// Drops the producer instance without ending the transaction or waiting for in-flight requests. The next
+    /// instance finds the transaction open.
     pub fn vanish(&mut self) -> Outcome {
         self.renew();
         self.end(Outcome::Aborted, false)
     }
 
-    /// Vanishes, and nobody takes its id over: only the transaction's timeout ends it.
+    /// Abandons the transaction. No producer takes over the transactional ID, so only the transaction timeout
+    /// ends it.
     pub fn vanish_for_ever(mut self) {
         self.settle();
         self.end(Outcome::Aborted, false);
     }
 
-    /// Another instance takes over while the transaction is ready to commit; then this one writes `more` and commits,
-    /// which must fail.
+    /// Lets another instance take over the transactional ID when the transaction is ready to commit. The
+    /// fenced instance then writes `extra` and attempts the commit, which must fail.
     pub fn be_replaced(&mut self, more: Option<(&Place, u64)>) -> Outcome {
         self.settle();
         let next = successor(self.settings, self.journal, &self.id);
@@ -194,13 +202,13 @@ impl<'a> Client<'a> {
         }
         let answer = self.producer.commit_transaction(CALL);
         if let Err(error) = &answer {
-            self.remark("commit when replaced", error);
+            self.remark("commit after fencing", error);
         }
         self.producer = next;
         self.end(if answer.is_ok() { Outcome::Committed } else { Outcome::Aborted }, true)
     }
 
-    /// A new instance in place of the present one, which is gone before the new one begins.
+    /// Replaces the producer instance. The old instance is dropped before the new one is initialized.
     fn renew(&mut self) {
         self.note_deliveries();
         self.producer = instance(self.settings, &self.id);
@@ -209,7 +217,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Writes an error down, and panics if the round should be over.
+    /// Records an error in the open transaction. Panics if the round's deadline has passed.
     fn remark(&mut self, call: &str, error: &KafkaError) {
         self.journal.check_time(&self.id, error);
         if let Some(open) = &mut self.open {
@@ -217,9 +225,12 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Writes down where records are. True if some were thrown away unanswered by an abort, after which this instance
-    /// must not go on: librdkafka 2.12.1 gives their sequence numbers to the next transaction's records, also if they
-    /// were sent and wait to be sent again. A broker that has them takes the new ones for duplicates, and they are lost.
+    /// Records the offsets of acknowledged records, and returns whether an abort purged any unacknowledged
+    /// ones.
+    ///
+    /// After a purge, this instance must not be used again. librdkafka 2.12.1 reuses the purged sequence
+    /// numbers for the next transaction, even if the purged records had been sent and were awaiting a retry.
+    /// A broker that stored them treats the new records as duplicates, so the new records are lost.
     fn note_deliveries(&mut self) -> bool {
         let mut were_purged = false;
         let Some(open) = &mut self.open else { return false };
@@ -238,7 +249,7 @@ impl<'a> Client<'a> {
 
     fn end(&mut self, outcome: Outcome, is_fenced: bool) -> Outcome {
         self.note_deliveries();
-        let Open { number, began, writes, remarks, .. } = self.open.take().expect("a transaction");
+        let Open { number, began, writes, remarks, .. } = self.open.take().expect("a transaction is open");
         let ended = if outcome == Outcome::Unknown { u64::MAX } else { self.journal.moment() };
         let writes = writes.into_iter().map(|(_, write)| write).collect();
         let transaction = Transaction { outcome, is_fenced, began, ended, writes, remarks };
@@ -247,7 +258,7 @@ impl<'a> Client<'a> {
     }
 }
 
-/// An instance that has taken the id over.
+/// Creates a producer instance and takes over the transactional ID with it.
 fn successor(settings: &Settings, journal: &Journal, id: &str) -> ThreadedProducer<Deliveries> {
     loop {
         let producer = instance(settings, id);
@@ -261,20 +272,20 @@ fn instance(settings: &Settings, id: &str) -> ThreadedProducer<Deliveries> {
     clients::config(&settings.bootstrap)
         .set("transactional.id", id)
         .set("transaction.timeout.ms", settings.transaction_timeout_ms.to_string())
-        // A suspended broker is given up and asked again over another connection, while what was sent over the first
-        // one waits in its buffers.
+        // The client times out on a suspended broker and retries on a new connection, while the original
+        // request is still in the broker's socket buffer.
         .set("socket.timeout.ms", "1000")
         .set("retry.backoff.ms", "10")
         .set("retry.backoff.max.ms", "50")
-        // Several batches a transaction and partition.
+        // Send several batches for each transaction and partition.
         .set("batch.num.messages", "5")
         .set("linger.ms", "1")
         .set("log_level", "0")
         .create_with_context(Deliveries::default())
-        .expect("make a producer")
+        .expect("create a producer")
 }
 
-/// Whether it worked; if not, the instance is of no use.
+/// Initializes transactions and returns whether that succeeded. After a failure, the instance is unusable.
 fn initialise(producer: &ThreadedProducer<Deliveries>, journal: &Journal, id: &str) -> bool {
     while let Err(error) = producer.init_transactions(CALL) {
         journal.check_time(id, &error);

@@ -1,5 +1,6 @@
-//! Reads one input partition, and writes what it read together with its offset: half to a partition of its own, half to
-//! one that all copiers share.
+//! A read-process-write client. It reads one input partition and writes the records and the consumed offset
+//! in one transaction. Half of the records go to its own output partition, and half to a partition that all
+//! copiers share.
 
 use super::client::{Client, Settings};
 use super::history::{Outcome, Place};
@@ -12,24 +13,25 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// One answer; what takes longer is asked for again.
+/// The timeout for one request. A request that times out is retried.
 const CALL: Duration = Duration::from_secs(3);
 
-/// One copier.
+/// The configuration of one copier.
 pub struct Copier {
-    /// Its transactional id, and the name of its group.
+    /// The transactional ID, which is also the group ID.
     pub id: String,
-    /// What it reads.
+    /// The partition to read.
     pub input: Place,
-    /// Its own partition, and the one that is shared.
+    /// The copier's own output partition, followed by the shared one.
     pub outputs: [Place; 2],
 }
 
 impl Copier {
-    /// Copies until the group's offset lies behind the input's last record, which is told once there are no more.
+    /// Copies until the group's committed offset is past the last input record. The caller sets `last_input`
+    /// to that record's offset once the input is complete.
     ///
     /// # Panics
-    /// When the round should be over.
+    /// Panics if the round's deadline passes.
     pub fn run(
         &self,
         settings: &Settings,
@@ -41,7 +43,8 @@ impl Copier {
             &settings.bootstrap,
             &[("group.id", &self.id), ("auto.offset.reset", "earliest"), ("log_level", "0")],
         );
-        // The predecessor's transaction is over before the group's offset is asked for.
+        // Initializing the producer ends the previous producer's transaction before the committed offset is
+        // fetched.
         let mut client = Client::new(settings, journal, &self.id);
         let mut position = None;
         loop {
@@ -62,7 +65,7 @@ impl Copier {
             if last_input.get().is_some_and(|last| last.is_none_or(|last| last < next)) {
                 return;
             }
-            let records = poll(&consumer, usize::try_from(random.between(1..=20)).expect("few"));
+            let records = poll(&consumer, usize::try_from(random.between(1..=20)).expect("fits in a usize"));
             let Some(&(last, _)) = records.last() else {
                 journal.check_time(&self.id, &"no input");
                 continue;
@@ -87,7 +90,7 @@ impl Copier {
         }
     }
 
-    /// The group's offset once no transaction is open that may change it.
+    /// Returns the group's committed offset, retrying until no open transaction can change it.
     fn committed_offset(&self, consumer: &BaseConsumer, journal: &Journal) -> Option<i64> {
         loop {
             match committed_offset(consumer, &self.input) {
@@ -98,10 +101,10 @@ impl Copier {
     }
 }
 
-/// The offset that the consumer's group has committed for `place`.
+/// Returns the offset that the consumer's group has committed for `topic_partition`.
 ///
 /// # Errors
-/// What the client says when there is no answer in time.
+/// Returns the client's error message if the offset cannot be fetched in time.
 pub fn committed_offset(consumer: &BaseConsumer, place: &Place) -> Result<Option<i64>, String> {
     let mut list = TopicPartitionList::new();
     list.add_partition(&place.topic, place.partition);
@@ -114,7 +117,7 @@ pub fn committed_offset(consumer: &BaseConsumer, place: &Place) -> Result<Option
     })
 }
 
-/// A few records: offset and value.
+/// Polls up to `count_max` records and returns their offsets and values.
 fn poll(consumer: &BaseConsumer, count_max: usize) -> Vec<(i64, u64)> {
     let mut records = Vec::new();
     while records.len() < count_max {
@@ -122,9 +125,9 @@ fn poll(consumer: &BaseConsumer, count_max: usize) -> Vec<(i64, u64)> {
             Some(Ok(message)) => {
                 let payload = std::str::from_utf8(message.payload().unwrap_or_default()).unwrap_or_default();
                 let value = payload.split(' ').next().and_then(|value| value.parse().ok());
-                records.push((message.offset(), value.expect("a record of a generator")));
+                records.push((message.offset(), value.expect("the record was written by a generator")));
             }
-            // The end, or a broker that is away.
+            // The end of the partition was reached, or the broker is unavailable.
             Some(Err(_)) | None => break,
         }
     }

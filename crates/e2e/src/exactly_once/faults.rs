@@ -1,4 +1,4 @@
-//! What happens to the broker during a round, or to a node of a cluster, whenever clients have got on.
+//! Injects faults into a broker or a cluster node during a round, each after the clients have made progress.
 
 use super::journal::Journal;
 use crate::cluster::Cluster;
@@ -7,21 +7,21 @@ use crate::server::Server;
 use crate::wait;
 use std::time::{Duration, Instant};
 
-/// Between faults clients get on, or something hangs: many times what they wait for a broker that starts, and longer
-/// than any transaction's timeout.
+/// If clients make no progress for this long between faults, the round is considered hung. This is many times
+/// the startup time of a broker, and longer than any transaction timeout.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(60);
 
-/// One thing that happens.
+/// A fault of a single broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL and a start.
+    /// SIGKILL, followed by a restart.
     Kill,
-    /// SIGSTOP, and SIGCONT after this many milliseconds.
+    /// SIGSTOP, followed by SIGCONT after this many milliseconds.
     Suspend(u64),
 }
 
 impl Fault {
-    /// Does it; the server runs afterwards.
+    /// Injects the fault. The server is running again when this returns.
     pub fn strike(&self, server: &mut Server<'_>) {
         match self {
             Self::Kill => {
@@ -30,7 +30,7 @@ impl Fault {
             }
             Self::Suspend(pause_ms) => {
                 server.suspend();
-                // The fault itself, not a wait for anything.
+                // This sleep is the duration of the fault, not a wait for a condition.
                 std::thread::sleep(Duration::from_millis(*pause_ms));
                 server.resume();
             }
@@ -38,12 +38,12 @@ impl Fault {
     }
 }
 
-/// One thing that happens to a node of a cluster.
+/// A fault of one node in a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeFault {
     node: usize,
     kind: Absence,
-    /// So long it is away: within its session, or past it.
+    /// How long the node is unavailable, which may be shorter or longer than its session timeout.
     away_ms: u64,
 }
 
@@ -56,7 +56,8 @@ enum Absence {
 }
 
 impl NodeFault {
-    /// As [`plan`]: each kind in turn; nobody is cut off without `cuts`.
+    /// Like [`plan`], but cycles through the kinds of node fault. Nodes are isolated only if `isolates` is
+    /// set.
     pub fn plan(count: usize, node_count: usize, cuts: bool, random: &mut Random) -> Vec<(u64, Self)> {
         let kinds = [Absence::Killed, Absence::Suspended, Absence::Stopped]
             .into_iter()
@@ -68,7 +69,7 @@ impl NodeFault {
         faults.collect()
     }
 
-    /// Does it; all are in sync afterwards.
+    /// Injects the fault. All replicas are in sync again when this returns.
     pub fn strike(&self, cluster: &mut Cluster<'_>) {
         match self.kind {
             Absence::Killed => cluster.kill_9(self.node),
@@ -76,7 +77,7 @@ impl NodeFault {
             Absence::Stopped => cluster.stop(self.node),
             Absence::CutOff => cluster.set_cut_off(self.node, true),
         }
-        // The fault itself, not a wait for anything.
+        // This sleep is the duration of the fault, not a wait for a condition.
         std::thread::sleep(Duration::from_millis(self.away_ms));
         match self.kind {
             Absence::Suspended => cluster.set_suspended(self.node, false),
@@ -87,31 +88,34 @@ impl NodeFault {
     }
 }
 
-/// Which faults a round has.
+/// The kinds of fault that a round uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kinds {
-    /// Kills and suspensions in turn.
+    /// Alternating kills and suspensions.
     Both,
-    /// No kills: Kafka, 4.4.0 too, takes a partition that has no leader yet, as all have right after a kill, for one that was
-    /// deleted, and forgets its markers. The next commit of the producer then commits what was aborted.
+    /// Suspensions only, which avoids a bug in Kafka (including 4.4.0).
+    ///
+    /// Right after a kill, no partition has a leader yet. Kafka treats such a partition as deleted and
+    /// discards its transaction markers. The producer's next commit then commits the aborted records.
     Suspensions,
 }
 
-/// What happens in a round, each after how many more transactions have ended.
+/// Plans the faults of a round. Each comes with the number of additional transactions that must end before it
+/// is injected.
 pub fn plan(count: usize, kinds: Kinds, random: &mut Random) -> Vec<(u64, Fault)> {
     let faults = (0..count).map(|number| {
         let after = random.between(3..=40);
-        // Past the clients' patience (1 s), or within it.
+        // The pause may be shorter or longer than the clients' socket timeout of 1 s.
         let pause_ms = random.between(20..=2_000);
         (after, if kinds == Kinds::Both && number % 2 == 0 { Fault::Kill } else { Fault::Suspend(pause_ms) })
     });
     faults.collect()
 }
 
-/// Does it, and lets clients get on once more at the end.
+/// Injects the planned faults, and then waits for the clients to make progress once more.
 ///
 /// # Panics
-/// When they do not get on.
+/// Panics if the clients stop making progress.
 pub fn run<F: std::fmt::Debug>(journal: &Journal, plan: &[(u64, F)], mut suffer: impl FnMut(&F)) {
     let mut awaited = journal.finished();
     for (after, fault) in plan {
@@ -127,7 +131,11 @@ pub fn run<F: std::fmt::Debug>(journal: &Journal, plan: &[(u64, F)], mut suffer:
 fn wait_for(journal: &Journal, finished: u64, what: &dyn std::fmt::Debug) {
     let reached =
         wait::until_by(Instant::now() + PROGRESS_WITHIN, || (journal.finished() >= finished).then_some(()));
-    assert!(reached.is_some(), "before {what:?}: {} of {finished} transactions ended", journal.finished());
+    assert!(
+        reached.is_some(),
+        "timed out before {what:?}: only {} of {finished} transactions ended",
+        journal.finished()
+    );
 }
 
 #[cfg(test)]
@@ -135,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_is_its_seed_and_its_kinds() {
+    fn the_seed_and_fault_kinds_determine_the_plan() {
         let draw = |seed, kinds| plan(6, kinds, &mut Random::of(seed));
         assert_eq!(draw(1, Kinds::Both), draw(1, Kinds::Both));
         assert_ne!(draw(1, Kinds::Both), draw(2, Kinds::Both));

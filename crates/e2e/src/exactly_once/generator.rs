@@ -1,26 +1,26 @@
-//! Writes the input: numbered records to its own partition and to one that all generators share, in transactions of
-//! which some abort and some are never finished.
+//! A client that produces the input. It writes numbered records to its own partition and to a partition that
+//! all generators share. Some of its transactions abort, and some are never finished.
 
 use super::client::{Client, Settings};
 use super::history::Place;
 use super::journal::Journal;
 use crate::random::Random;
 
-/// The timeout of a transaction that nobody ends: readers of its partitions wait as long.
+/// The timeout of an abandoned transaction. Consumers of its partitions are blocked for this long.
 const LOST_MS: u32 = 2_000;
 
-/// One generator.
+/// The configuration of one generator.
 pub struct Generator {
-    /// Its transactional id.
+    /// The transactional ID.
     pub id: String,
-    /// Values begin here; other generators' begin elsewhere.
+    /// The start of this generator's values. Each generator has its own range.
     pub first_value: u64,
-    /// Where its records go; only the last one is shared, see `order`.
+    /// The partitions to write to. Only the last one is shared (see `order`).
     pub places: Vec<Place>,
 }
 
 impl Generator {
-    /// Writes until the faults are over.
+    /// Writes transactions until fault injection ends.
     pub fn run(&self, settings: &Settings, journal: &Journal, mut random: Random) {
         let mut client = Client::new(settings, journal, &self.id);
         let mut value = self.first_value;
@@ -43,7 +43,7 @@ impl Generator {
                 }
                 _ => client.commit(),
             };
-            // One transaction that nobody ends, on an id that is not used again.
+            // Abandon one transaction, using a transactional ID that is never reused.
             if is_lost_one_due && random.percent(5) {
                 is_lost_one_due = false;
                 let settings = Settings { transaction_timeout_ms: LOST_MS, ..settings.clone() };
@@ -59,7 +59,7 @@ impl Generator {
         for _ in 0..random.between(1..=20) {
             *value += 1;
             let place = random.between(0..=self.places.len() as u64 - 1);
-            client.write(&self.places[usize::try_from(place).expect("few")], *value);
+            client.write(&self.places[usize::try_from(place).expect("fits in a usize")], *value);
         }
     }
 }

@@ -1,16 +1,17 @@
-//! What clients did and what they saw: the whole evidence of one round.
+//! The history of one round: everything that the clients did and observed.
 //!
-//! Invariant: a value is written once on purpose and at most copied once, so that it names its record.
+//! Invariant: each value is deliberately written once and copied at most once, so a value identifies its
+//! record.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Names a transaction: the client and how many it began before.
+/// Identifies a transaction by its client and its sequence number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TransactionId {
     /// The client's transactional id.
     pub client: String,
-    /// Its place among the client's transactions.
+    /// The number of transactions that the client began before this one.
     pub number: u64,
 }
 
@@ -20,12 +21,12 @@ impl fmt::Display for TransactionId {
     }
 }
 
-/// A partition.
+/// A partition of a topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Its topic.
+    /// The topic name.
     pub topic: String,
-    /// Its number.
+    /// The partition index.
     pub partition: i32,
 }
 
@@ -35,92 +36,94 @@ impl fmt::Display for Place {
     }
 }
 
-/// What the client knows of a transaction's end.
+/// The outcome of a transaction, as far as its client knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The commit was answered.
+    /// The commit was acknowledged.
     Committed,
-    /// It was aborted by its client or by the next one with the same id.
+    /// The client, or the next client with the same transactional ID, aborted the transaction.
     Aborted,
-    /// Nobody told: it may be either, whole.
+    /// The client never learned the outcome. The transaction may be entirely committed or entirely aborted.
     Unknown,
 }
 
 /// One record that a client sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Where to.
+    /// The destination partition.
     pub place: Place,
-    /// What it carries.
+    /// The record's value.
     pub value: u64,
-    /// Where the broker said it is, if it said so.
+    /// The offset at which the broker acknowledged the record, if it did.
     pub offset: Option<i64>,
 }
 
 /// One transaction as its client saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// How it ended.
+    /// How the transaction ended.
     pub outcome: Outcome,
-    /// Another client with its id had begun before the commit was asked for: it must not succeed.
+    /// Whether another client took over the transactional ID before the commit was requested. If so, the
+    /// commit must fail.
     pub is_fenced: bool,
-    /// A moment before its first request, on a clock that all clients share.
+    /// A time before the first request, on the logical clock that all clients share.
     pub began: u64,
-    /// A moment behind its last answer; the end of time where the outcome is unknown.
+    /// A time after the last response, or `u64::MAX` if the outcome is unknown.
     pub ended: u64,
-    /// Its records.
+    /// The records that the transaction sent.
     pub writes: Vec<Write>,
-    /// What went wrong, for people.
+    /// The errors that the client saw, for debugging.
     pub remarks: Vec<String>,
 }
 
 /// One record that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Where.
+    /// The record's offset.
     pub offset: i64,
-    /// What it carries.
+    /// The record's value.
     pub value: u64,
-    /// Which transaction wrote it; copiers that are not ours do not say.
+    /// The transaction that wrote the record. Kafka's copier does not include this in its records.
     pub transaction: Option<TransactionId>,
 }
 
-/// All that was read of one partition.
+/// Everything that was read from one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reads {
-    /// At the end, read_committed.
+    /// The final read with `read_committed`.
     pub committed: Vec<Record>,
-    /// At the end, read_uncommitted.
+    /// The final read with `read_uncommitted`.
     pub raw: Vec<Record>,
-    /// What read_committed readers saw while clients wrote and the broker died, each from the first offset on.
+    /// The records that each `read_committed` consumer saw during the writes and faults, starting at the
+    /// first offset.
     pub live: Vec<Vec<Record>>,
-    /// At the end.
+    /// The last stable offset at the end of the round.
     pub last_stable_offset: i64,
-    /// The high watermark at the end.
+    /// The high watermark at the end of the round.
     pub end: i64,
 }
 
-/// Who copied what.
+/// The partitions and final position of one copier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copy {
-    /// From here.
+    /// The partition that the copier read.
     pub input: Place,
-    /// To these.
+    /// The partitions that the copier wrote.
     pub outputs: Vec<Place>,
-    /// The group's offset at the end.
+    /// The group's committed offset at the end of the round.
     pub committed_offset: Option<i64>,
 }
 
-/// Everything of one round.
+/// The operations and observations of one round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// What was written in transactions.
+    /// All transactions and their writes.
     pub transactions: BTreeMap<TransactionId, Transaction>,
-    /// What was written and acknowledged without one.
+    /// The acknowledged non-transactional writes.
     pub plain: Vec<Write>,
-    /// What was read.
+    /// The reads of each partition.
     pub partitions: BTreeMap<Place, Reads>,
-    /// What had to be copied.
+    /// The copy jobs that had to complete.
     pub copies: Vec<Copy>,
 }
 

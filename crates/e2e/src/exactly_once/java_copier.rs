@@ -1,6 +1,7 @@
-//! Kafka's own copier of its system tests: one partition, records as they are, offsets in the transaction, random aborts.
+//! Runs `TransactionalMessageCopier` from Kafka's system tests. It copies the records of one partition
+//! unchanged, commits offsets in the transaction, and aborts at random.
 //!
-//! It says nothing of its transactions, so that only its copies are judged.
+//! It does not report its transactions, so only its copies are checked.
 
 use super::copier::committed_offset;
 use super::history::{Copy, History, Place, Write};
@@ -13,12 +14,13 @@ use rdkafka::producer::{BaseRecord, Producer};
 use std::process::{Child, Stdio};
 
 const CLASS: &str = "org.apache.kafka.tools.TransactionalMessageCopier";
-/// Some dozens of transactions of ten.
+/// The size of the input, which the copier processes in transactions of ten records.
 const RECORDS: u64 = 1_500;
-/// Apart from the generators'.
+/// Outside the ranges of values that the generators use.
 const FIRST_VALUE: u64 = 1 << 48;
 
-/// One copier and its input, which is there before it begins: it copies to the end that it finds.
+/// One copier and its input. The input is written before the copier starts, because the copier stops at the
+/// end offset that it first sees.
 pub struct JavaCopier<'a> {
     tools: &'a Tools,
     bootstrap: String,
@@ -29,21 +31,22 @@ pub struct JavaCopier<'a> {
 }
 
 impl<'a> JavaCopier<'a> {
-    /// Makes the topics and writes the input.
+    /// Creates the topics and writes the input.
     ///
     /// # Panics
-    /// When the broker does not take it.
+    /// Panics if the broker rejects a topic or a record.
     pub fn new(tools: &'a Tools, bootstrap: &str, name: &str) -> Self {
         let place = |stem: &str| {
             let topic = format!("{name}-java-{stem}");
             clients::create_topic(bootstrap, &topic, 1, &[]);
             Place { topic, partition: 0 }
         };
-        let (input, output) = (place("in"), place("out"));
+        let input = place("in");
+        let output = place("out");
         let producer = clients::producer(bootstrap, &[]);
         for number in 0..RECORDS {
             let payload = reader::payload(FIRST_VALUE + number, None);
-            let opaque = Box::new(usize::try_from(number).expect("few"));
+            let opaque = Box::new(usize::try_from(number).expect("fits in a usize"));
             let record =
                 BaseRecord::with_opaque_to(&input.topic, opaque).partition(0).payload(payload.as_bytes());
             clients::send(&producer, record);
@@ -57,10 +60,10 @@ impl<'a> JavaCopier<'a> {
         Self { tools, bootstrap: bootstrap.to_owned(), id: format!("{name}-java"), input, output, written }
     }
 
-    /// Runs it until it has copied everything, again if it gives up.
+    /// Runs the copier until it has copied everything, and restarts it whenever it fails.
     ///
     /// # Panics
-    /// When the round should be over.
+    /// Panics if the round's deadline passes.
     pub fn run(&self, journal: &Journal) {
         loop {
             let mut process = Running(self.start());
@@ -98,22 +101,23 @@ impl<'a> JavaCopier<'a> {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("start java")
     }
 
-    /// Adds what it had to do and what came of it.
+    /// Adds the copier's input, output and committed offset to `history`.
     ///
     /// # Panics
-    /// When that cannot be read.
+    /// Panics if they cannot be read.
     pub fn note(self, history: &mut History) {
         for place in [&self.input, &self.output] {
             history.partitions.insert(place.clone(), reader::read_at_end(&self.bootstrap, place));
         }
         let group = clients::consumer(&self.bootstrap, &[("group.id", &self.id)]);
-        let committed_offset = committed_offset(&group, &self.input).expect("the group's offset");
+        let committed_offset =
+            committed_offset(&group, &self.input).expect("fetch the group's committed offset");
         history.plain.extend(self.written);
         history.copies.push(Copy { input: self.input, outputs: vec![self.output], committed_offset });
     }
 }
 
-/// Killed when the round ends before it does.
+/// Kills the process when dropped, in case the round ends before the copier does.
 struct Running(Child);
 
 impl Drop for Running {

@@ -1,4 +1,5 @@
-//! What all clients of a round share: its clock, what they wrote down, how far it is, and when it must be over.
+//! The state that all clients of a round share: a logical clock, the recorded transactions, the round's
+//! progress and its deadline.
 
 use super::history::{Transaction, TransactionId};
 use std::collections::BTreeMap;
@@ -6,10 +7,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A round that takes longer hangs: what waits in it waits for a broker that does not answer.
+/// A round that takes longer than this is considered hung on an unresponsive broker.
 const ROUND_LIMIT: Duration = Duration::from_secs(180);
 
-/// Shared by the threads of a round.
+/// The state that the threads of a round share.
 pub struct Journal {
     clock: AtomicU64,
     transactions: Mutex<BTreeMap<TransactionId, Transaction>>,
@@ -33,60 +34,62 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// A moment of its own: what ended before another thing began has the lower one.
+    /// Returns a unique logical timestamp. An operation that ended before another began has the lower
+    /// timestamp.
     pub fn moment(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Writes a transaction down.
+    /// Records a finished transaction.
     ///
     /// # Panics
-    /// When it was written down before.
+    /// Panics if the transaction has already been recorded.
     pub fn note(&self, id: TransactionId, transaction: Transaction) {
         let before = self.transactions.lock().expect("transactions").insert(id, transaction);
-        assert_eq!(before, None, "one transaction, one entry");
+        assert_eq!(before, None, "the transaction was recorded twice");
         self.finished.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// How many transactions have ended.
+    /// Returns the number of transactions that have ended.
     pub fn finished(&self) -> u64 {
         self.finished.load(Ordering::SeqCst)
     }
 
-    /// From now on the broker is left in peace, and clients come to an end.
+    /// Signals that no more faults will be injected, so that the clients finish.
     pub fn end_faults(&self) {
         self.faults_over.store(true, Ordering::SeqCst);
     }
 
-    /// Whether the broker is left in peace.
+    /// Returns whether fault injection has ended.
     pub fn are_faults_over(&self) -> bool {
         self.faults_over.load(Ordering::SeqCst)
     }
 
-    /// Nobody need wait any longer.
+    /// Marks the round as failed, so that all clients stop waiting.
     pub fn fail(&self) {
         self.has_failed.store(true, Ordering::SeqCst);
         self.end_faults();
     }
 
-    /// When the round must be over.
+    /// Returns the time by which the round must end.
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// For loops that try until they succeed.
+    /// Bounds a retry loop.
     ///
     /// # Panics
-    /// Once the round should be over or has failed, saying what `who` waits for.
+    /// Panics if the round has failed or its deadline has passed. The message names the `client` and what it
+    /// is `waiting_for`.
     pub fn check_time(&self, who: &str, what: &dyn std::fmt::Debug) {
         assert!(!self.has_failed.load(Ordering::SeqCst), "{who}: the round failed: {what:?}");
-        assert!(Instant::now() < self.deadline, "{who}: the round hangs: {what:?}");
+        assert!(Instant::now() < self.deadline, "{who}: the round timed out: {what:?}");
     }
 
-    /// Everything written down.
+    /// Returns all recorded transactions.
     ///
     /// # Panics
-    /// When a client panicked.
+    /// Panics if a client panicked while it held the lock.
     pub fn into_transactions(self) -> BTreeMap<TransactionId, Transaction> {
         self.transactions.into_inner().expect("transactions")
     }

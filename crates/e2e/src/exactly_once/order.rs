@@ -1,28 +1,29 @@
-//! Cycles among transactions: one lies wholly before another in one partition, and wholly behind it in a second one or
-//! in time.
+//! Detects cycles in the order of transactions. In the simplest cycle, one transaction is entirely before
+//! another in one partition, but entirely after it in a second partition or in time.
 //!
-//! Kafka does not isolate writers: transactions that are open at the same time may lie either way round in partitions
-//! that they share. A history whose clients share at most one partition has no such freedom, and any cycle in it is a
-//! record that moved.
+//! Kafka does not isolate writers, so concurrent transactions may appear in either order in the partitions
+//! that they share. If the clients of a history share at most one partition, that cannot cause a cycle, and
+//! any cycle means that a record was reordered.
 //!
-//! Every partition, and time, gives each of its transactions a span; A lies before B where A's span ends before B's
-//! begins. These edges are quadratic in number, so that a chain of points stands for them: a span leads to the first
-//! point behind it, each point to the next, and a point to the span that begins there.
+//! Each partition is an axis, and so is time. Every transaction has a span on each of its axes, and A
+//! precedes B if A's span ends before B's begins. The number of such edges is quadratic, so the graph
+//! represents them with a chain of points, one for the start of each span. A span has an edge to the first
+//! point after it, and each point has an edge to the next point and to the span that begins there.
 
 use super::history::TransactionId;
 use std::collections::{BTreeMap, VecDeque};
 
-/// First and last position of each transaction on one axis.
+/// The first and last position of each transaction on one axis.
 pub type Spans = BTreeMap<TransactionId, (u64, u64)>;
 
-/// A shortest cycle, `None` where the axes agree.
+/// Returns a shortest cycle, or `None` if the axes agree on an order.
 pub fn cycle(axes: &[Spans]) -> Option<Vec<TransactionId>> {
     let graph = Graph::of(axes);
     let starts = graph.on_cycles().into_iter().filter(|node| *node < graph.ids.len());
     starts.filter_map(|start| graph.path_back(start)).min_by_key(Vec::len)
 }
 
-/// Transactions first, then the points of all axes.
+/// The precedence graph. Its nodes are the transactions, followed by the points of all axes.
 struct Graph {
     ids: Vec<TransactionId>,
     edges: Vec<Vec<usize>>,
@@ -56,7 +57,8 @@ impl Graph {
         Self { ids, edges }
     }
 
-    /// What is left when nodes without predecessors are taken away again and again, from both ends.
+    /// Returns the nodes that may be on a cycle: those that remain after repeatedly removing nodes without
+    /// predecessors, and then nodes without successors.
     fn on_cycles(&self) -> Vec<usize> {
         let mut reversed = vec![Vec::new(); self.edges.len()];
         for (from, targets) in self.edges.iter().enumerate() {
@@ -85,7 +87,7 @@ impl Graph {
         (0..stays.len()).filter(|node| stays[*node]).collect()
     }
 
-    /// The transactions on a shortest way from `start` back to it.
+    /// Returns the transactions on a shortest path from `start` back to itself.
     fn path_back(&self, start: usize) -> Option<Vec<TransactionId>> {
         let mut came_from = vec![None; self.edges.len()];
         let mut queue = VecDeque::from([start]);
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_overlaps_is_in_no_order() {
+    fn overlapping_spans_are_unordered() {
         let overlap = spans(&[("a", 0, 4), ("b", 2, 3)]);
         let after = spans(&[("b", 0, 0), ("a", 1, 1)]);
         assert_eq!(cycle(&[overlap, after]), None);
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_as_comparing_all_pairs() {
+    fn cycle_detection_matches_a_naive_all_pairs_search() {
         let mut random = crate::random::Random::of(3);
         let names = ["a", "b", "c", "d"];
         let mut found = 0;
