@@ -1,11 +1,11 @@
-//! The table of APIs: `api_key/mod.rs` and the files below it.
+//! Generates the API table: `api_key/mod.rs` and its submodules.
 
 use std::fmt::Write as _;
 
 use super::module::head;
 use super::schema::Api;
 
-/// Keys and names.
+/// Generates `api_key/mod.rs`, with the keys and names.
 pub fn keys(apis: &[&Api]) -> String {
     let mut text = head("Kafka's APIs: keys and names.", "");
     text.push_str(
@@ -19,13 +19,13 @@ pub fn keys(apis: &[&Api]) -> String {
     for api in apis {
         let Api { name, key, .. } = api;
         let versions = api.request.body.versions;
-        write!(text, "/// Versions {versions}.\n{name} = {key},\n").expect("a string");
+        write!(text, "/// Versions {versions}.\n{name} = {key},\n").expect("writing to a string cannot fail");
     }
     text.push_str(
         "}\n\nimpl ApiKey {\n/// Every API, in the order of their keys.\npub const ALL: &[Self] = &[",
     );
     for api in apis {
-        write!(text, "Self::{},", api.name).expect("a string");
+        write!(text, "Self::{},", api.name).expect("writing to a string cannot fail");
     }
     text.push_str("];\n");
     table(&mut text, apis, "The API with that key.", "from_code(code: i16) -> Option<Self>", "code", |api| {
@@ -36,7 +36,8 @@ pub fn keys(apis: &[&Api]) -> String {
     text + "}\n" + DISPLAY
 }
 
-/// What is served, what is shown, and what the headers look like.
+/// Generates `api_key/versions.rs`, with the supported versions, the advertised versions and the header
+/// versions.
 pub fn versions(apis: &[&Api]) -> String {
     let mut text = head("The versions of each API, and those of the headers.", "");
     text.push_str("use std::ops::RangeInclusive;\n\nuse super::ApiKey;\n\nimpl ApiKey {\n");
@@ -59,7 +60,7 @@ pub fn versions(apis: &[&Api]) -> String {
     for api in apis {
         if let Some(versions) = api.advertised {
             writeln!(text, "Self::{} => {}..={},", api.name, versions.first, versions.last)
-                .expect("a string");
+                .expect("writing to a string cannot fail");
         }
     }
     text.push_str("_ => self.versions(),\n}\n}\n");
@@ -76,7 +77,7 @@ pub fn versions(apis: &[&Api]) -> String {
     text + HEADER_VERSIONS + "}\n"
 }
 
-/// Who answers what.
+/// Generates `api_key/listeners.rs`, which says whether brokers and controllers serve each API.
 pub fn listeners(apis: &[&Api]) -> String {
     let mut text = head("The listeners that answer each API.", "");
     text.push_str("use super::ApiKey;\n\nimpl ApiKey {\n");
@@ -92,7 +93,7 @@ pub fn listeners(apis: &[&Api]) -> String {
              matches!(self, {})\n}}\n",
             names.join("|")
         )
-        .expect("a string");
+        .expect("writing to a string cannot fail");
     }
     text + "}\n"
 }
@@ -101,7 +102,7 @@ fn by_key(text: &mut String, apis: &[&Api], doc: &str, signature: &str, value: i
     table(text, apis, doc, signature, "self", |api| (format!("Self::{}", api.name), value(api)));
 }
 
-/// A function that is one match. APIs with the same answer share an arm.
+/// Writes a function whose body is a single `match`. APIs with the same value share an arm.
 fn table(
     text: &mut String,
     apis: &[&Api],
@@ -111,7 +112,7 @@ fn table(
     arm: impl Fn(&Api) -> (String, String),
 ) {
     write!(text, "\n/// {doc}\n#[must_use]\npub const fn {signature} {{\nmatch {scrutinee} {{\n")
-        .expect("a string");
+        .expect("writing to a string cannot fail");
     let mut arms: Vec<(Vec<String>, String)> = Vec::new();
     for api in apis {
         let (pattern, value) = arm(api);
@@ -121,7 +122,7 @@ fn table(
         }
     }
     for (patterns, value) in arms {
-        writeln!(text, "{} => {value},", patterns.join("|")).expect("a string");
+        writeln!(text, "{} => {value},", patterns.join("|")).expect("writing to a string cannot fail");
     }
     if scrutinee != "self" {
         text.push_str("_ => None,\n");

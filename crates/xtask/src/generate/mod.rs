@@ -1,8 +1,8 @@
-//! Writes the protocol's message code from the schema text.
+//! Generates the protocol's message code from the schema files.
 //!
-//! The schema (`crates/protocol/schema`) holds facts; this turns them into the
-//! checked-in Rust of `crates/protocol/src/messages` and `src/api_key`. It decides
-//! nothing about encoding: that is `klamm_protocol::wire`, which the code calls.
+//! The schema in `crates/protocol/schema` describes the messages. This module turns it into the checked-in
+//! Rust code in `crates/protocol/src/messages` and `src/api_key`. The encoding rules are not here, but in
+//! `klamm_protocol::wire`, which the generated code calls.
 
 mod api_key;
 mod message;
@@ -21,16 +21,18 @@ use anyhow::{Context as _, Result, bail, ensure};
 use module::Module;
 use schema::{Api, Schema};
 
-/// Below `crates/protocol/src`: nothing else may stand in them.
+/// The directories in `crates/protocol/src` that contain only generated files.
 const DIRECTORIES: [&str; 2] = ["api_key", "messages"];
 
-/// A module with more lines than this becomes a directory: what a reader takes in at one sitting.
+/// A module with more lines than this is split into a directory, so that each file can be read in one
+/// sitting.
 const FILE_LINES_MAX: usize = 500;
 
-/// Writes the files, or with `check` only says which would change.
+/// Writes the generated files. With `check`, only reports the files that would change.
 ///
 /// # Errors
-/// A schema that is wrong, a file that cannot be written; with `check`, any difference.
+/// Fails if a schema is invalid or a file cannot be written. With `check`, also fails if any file is out of
+/// date.
 pub fn run(root: &Path, check: bool) -> Result<()> {
     let protocol = root.join("crates/protocol");
     let wanted = generate(&protocol.join("schema"), root)?;
@@ -48,7 +50,11 @@ pub fn run(root: &Path, check: bool) -> Result<()> {
     }
     if check {
         let names: Vec<_> = changed.iter().chain(&stale).map(|path| path.display().to_string()).collect();
-        ensure!(names.is_empty(), "out of date, run `cargo xtask gen`:\n{}", names.join("\n"));
+        ensure!(
+            names.is_empty(),
+            "generated files are out of date; run `cargo xtask gen`:\n{}",
+            names.join("\n")
+        );
         return Ok(());
     }
     for path in stale {
@@ -57,22 +63,22 @@ pub fn run(root: &Path, check: bool) -> Result<()> {
     }
     for path in &changed {
         let text = &wanted[path.strip_prefix(&directory)?];
-        fs::create_dir_all(path.parent().context("a directory")?)?;
+        fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
         fs::write(path, text).with_context(|| format!("write {}", path.display()))?;
     }
     Ok(())
 }
 
-/// Paths below `crates/protocol/src` and what belongs there.
+/// Returns the contents of each generated file, keyed by its path relative to `crates/protocol/src`.
 fn generate(schema_directory: &Path, root: &Path) -> Result<BTreeMap<PathBuf, String>> {
     let mut apis: Vec<(Api, String)> = Vec::new();
     let mut modules = Vec::new();
-    for entry in fs::read_dir(schema_directory).context("list the schema")? {
+    for entry in fs::read_dir(schema_directory).context("list the schema directory")? {
         let path = entry?.path();
         if path.extension().is_none_or(|extension| extension != "txt") {
             continue;
         }
-        let file = path.file_name().context("a name")?.to_string_lossy().into_owned();
+        let file = path.file_name().context("the path has no file name")?.to_string_lossy().into_owned();
         let text = fs::read_to_string(&path)?;
         match schema::parse(&text).with_context(|| format!("schema/{file}"))? {
             Schema::Apis(found) => apis.extend(found.into_iter().map(|api| (api, file.clone()))),
@@ -81,7 +87,7 @@ fn generate(schema_directory: &Path, root: &Path) -> Result<BTreeMap<PathBuf, St
     }
     apis.sort_by_key(|(api, _)| api.key);
     modules.sort_by(|a, b| a.0.cmp(&b.0));
-    ensure!(apis.windows(2).all(|pair| pair[0].0.key != pair[1].0.key), "two APIs have one key");
+    ensure!(apis.windows(2).all(|pair| pair[0].0.key != pair[1].0.key), "two APIs have the same key");
 
     let mut files = BTreeMap::new();
     for (api, file) in &apis {
@@ -114,12 +120,13 @@ fn add_module(files: &mut BTreeMap<PathBuf, String>, module: &Module, root: &Pat
     for (file, text) in module.in_a_directory()? {
         let path = messages.join(&module.name).join(file);
         let is_new = files.insert(path.clone(), rustfmt(&text, root)?).is_none();
-        ensure!(is_new, "{} is the file of two records", path.display());
+        ensure!(is_new, "two records map to the same file {}", path.display());
     }
     Ok(())
 }
 
-/// What no schema asks for any more: files, and behind its files a directory that holds no other.
+/// Collects the files and directories that the schema does not generate. Each directory is listed after its
+/// files, so they can be removed in order.
 fn find_stale(
     directory: &Path,
     source: &Path,
@@ -150,13 +157,13 @@ fn rustfmt(text: &str, root: &Path) -> Result<String> {
         .stdout(Stdio::piped())
         .spawn()
         .context("start rustfmt")?;
-    let mut stdin = child.stdin.take().context("rustfmt's input")?;
+    let mut stdin = child.stdin.take().context("open rustfmt's stdin")?;
     let text = text.to_owned();
     let writer = std::thread::spawn(move || stdin.write_all(text.as_bytes()));
     let output = child.wait_with_output()?;
     let written = writer.join();
     if !output.status.success() || !matches!(written, Ok(Ok(()))) {
-        bail!("rustfmt refused what was generated");
+        bail!("rustfmt rejected the generated code");
     }
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -166,19 +173,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checked_in_code_is_what_the_schema_says() {
+    fn checked_in_code_matches_the_schema() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         run(&root, true).unwrap();
     }
 
-    /// A root with one record of that many fields, one short record and one API.
+    /// Creates a workspace with one record of `field_count` fields, one short record and one API.
     fn write_schema(root: &Path, field_count: usize) {
         let schema = root.join("crates/protocol/schema");
         fs::create_dir_all(&schema).unwrap();
         fs::write(root.join("rustfmt.toml"), "").unwrap();
-        let records = ["LongKey", "LongValue", "ShortRecord"].map(|name| format!("data {name} versions=0\n"));
+        let key = "data LongKey versions=0\n";
+        let value = "data LongValue versions=0\n";
+        let short = "data ShortRecord versions=0\n";
         let fields: String = (0..field_count).map(|index| format!("  Field{index} int8\n")).collect();
-        let [key, value, short] = records;
         let module = format!("module some_records\n{key}  Id int8\n{value}{fields}{short}  Id int8\n");
         fs::write(schema.join("some_records.txt"), module).unwrap();
         let api =
@@ -203,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_module_is_a_directory_and_what_no_schema_makes_is_found() {
+    fn long_module_becomes_a_directory_and_stale_files_are_detected() {
         let root = tempfile::tempdir().unwrap();
         let messages = root.path().join("crates/protocol/src/messages");
         write_schema(root.path(), 200);

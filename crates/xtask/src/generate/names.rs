@@ -1,6 +1,7 @@
-//! Kafka's CamelCase becomes Rust's snake_case.
+//! Converts Kafka's CamelCase names to Rust's snake_case.
 
-/// `TransactionalId` becomes `transactional_id`; a keyword gets its `r#`.
+/// Converts a field name, so that `TransactionalId` becomes `transactional_id`. A keyword gets the `r#`
+/// prefix.
 pub fn field(name: &str) -> String {
     let snake = snake(name);
     if matches!(snake.as_str(), "type" | "match" | "gen" | "ref" | "move" | "use" | "mod") {
@@ -9,9 +10,9 @@ pub fn field(name: &str) -> String {
     snake
 }
 
-/// Without regard to keywords: for modules.
+/// Converts a name without escaping keywords, as is needed for modules.
 pub fn snake(name: &str) -> String {
-    // The one name whose capitals are not words.
+    // `KRaft` is the only name whose capitals do not each start a word.
     let name = name.replace("KRaft", "Kraft");
     let letters: Vec<char> = name.chars().collect();
     let mut snake = String::new();
@@ -31,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_told_apart() {
+    fn camel_case_is_split_into_words() {
         for (camel, snake) in [
             ("Isr", "isr"),
             ("TransactionalId", "transactional_id"),

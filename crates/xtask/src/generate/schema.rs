@@ -1,4 +1,4 @@
-//! The schema text: what a line may say, and what it means.
+//! Parses the schema files, which look like this:
 //!
 //! ```text
 //! api Produce key=0 listeners=broker advertised=0-13
@@ -9,11 +9,11 @@
 //! response versions=3-13 flexible=9+
 //! ```
 //!
-//! Two spaces a level. A field has a name, a type and facts; its children make the
-//! structure that its type names. `struct` names one that several fields use. A file
-//! of records says `module` first and `data` instead of `request` and `response`.
-//! Versions are those of the field's parent unless said; `type?` is nullable in all
-//! of them, `null=` in some.
+//! Each level is indented by two spaces. A field has a name, a type and attributes, and its children define
+//! the struct that its type names. A `struct` line defines a struct that several fields use. A file of
+//! records starts with a `module` line and uses `data` instead of `request` and `response`. A field has its
+//! parent's versions unless it specifies its own. `type?` makes it nullable in all of its versions, and
+//! `null=` in some.
 
 use std::fmt;
 
@@ -58,11 +58,11 @@ pub struct Field {
     pub entity: Option<String>,
 }
 
-/// A structure inside a message.
+/// A struct inside a message.
 #[derive(Clone, Debug)]
 pub struct Struct {
     pub name: String,
-    /// In which versions of the message it can occur.
+    /// The message versions in which the struct can occur.
     pub versions: Versions,
     pub fields: Vec<Field>,
 }
@@ -73,7 +73,7 @@ pub struct Message {
     pub key: Option<i16>,
     pub unstable: Option<i16>,
     pub flexible_from: Option<i16>,
-    /// In the order in which the schema names them.
+    /// The nested structs, in schema order.
     pub structs: Vec<Struct>,
 }
 
@@ -99,7 +99,7 @@ impl Versions {
         (self.first..=self.last).contains(&version)
     }
 
-    /// Those that are in both.
+    /// The versions that are in both ranges.
     pub fn and(self, other: Self) -> Self {
         Self { first: self.first.max(other.first), last: self.last.min(other.last) }
     }
@@ -133,10 +133,10 @@ impl fmt::Display for Versions {
 
 const ANY: Versions = Versions { first: 0, last: i16::MAX };
 
-/// Reads one file.
+/// Parses one schema file.
 ///
 /// # Errors
-/// Names the first line that is wrong.
+/// The error identifies the first invalid line.
 pub fn parse(text: &str) -> Result<Schema> {
     let mut lines = Vec::new();
     for (index, text) in text.lines().enumerate() {
@@ -145,7 +145,7 @@ pub fn parse(text: &str) -> Result<Schema> {
         }
     }
     let mut reader = Reader { lines, next: 0 };
-    let first = reader.peek().context("an empty schema")?;
+    let first = reader.peek().context("the schema is empty")?;
     if first.words[0] != "module" {
         return Ok(Schema::Apis(reader.all(Reader::api)?));
     }
@@ -163,7 +163,7 @@ struct Line {
 impl Line {
     fn parse(text: &str, number: usize) -> Result<Self> {
         let spaces = text.len() - text.trim_start().len();
-        ensure!(spaces.is_multiple_of(2), "{spaces} spaces are no level");
+        ensure!(spaces.is_multiple_of(2), "the indentation of {spaces} spaces is not a multiple of two");
         let mut line = Self { number, level: spaces / 2, words: Vec::new(), facts: Vec::new() };
         for word in text.split_whitespace() {
             match word.split_once('=') {
@@ -171,7 +171,7 @@ impl Line {
                 None => line.words.push(word.to_owned()),
             }
         }
-        ensure!(!line.words.is_empty(), "facts about nothing");
+        ensure!(!line.words.is_empty(), "the line has attributes but no name");
         Ok(line)
     }
 
@@ -186,10 +186,10 @@ impl Line {
 
     fn check(&self, facts: &[&str], flags: &[&str], word_count: usize) -> Result<()> {
         for (name, _) in &self.facts {
-            ensure!(facts.contains(&name.as_str()), "line {}: what is {name}=?", self.number);
+            ensure!(facts.contains(&name.as_str()), "line {}: unknown attribute {name}=", self.number);
         }
         for word in self.words.iter().skip(word_count) {
-            ensure!(flags.contains(&word.as_str()), "line {}: what is {word}?", self.number);
+            ensure!(flags.contains(&word.as_str()), "line {}: unknown flag {word}", self.number);
         }
         Ok(())
     }
@@ -221,21 +221,24 @@ impl Reader {
 
     fn api(&mut self) -> Result<Api> {
         let line = self.take();
-        ensure!(line.words[0] == "api", "an api is expected, not {:?}", line.words[0]);
+        ensure!(line.words[0] == "api", "expected `api`, found {:?}", line.words[0]);
         line.check(&["key", "listeners", "advertised"], &[], 2)?;
         let name = line.word(1)?.to_owned();
-        let key = line.fact("key").context("an api has a key")?.parse()?;
-        let listeners = line.fact("listeners").context("an api has listeners")?;
+        let key = line.fact("key").context("the api has no key=")?.parse()?;
+        let listeners = line.fact("listeners").context("the api has no listeners=")?;
         let listeners = listeners.split(',').map(str::to_owned).collect();
         let advertised = line.fact("advertised").map(|text| Versions::parse(text, ANY)).transpose()?;
         let request = self.message("request", Some(format!("{name}Request")))?;
         let response = self.message("response", Some(format!("{name}Response")))?;
-        ensure!(request.body.versions == response.body.versions, "{name}: request and response differ");
+        ensure!(
+            request.body.versions == response.body.versions,
+            "{name}: the request and response have different versions"
+        );
         Ok(Api { name, key, listeners, advertised, request, response })
     }
 
     fn message(&mut self, kind: &str, name: Option<String>) -> Result<Message> {
-        ensure!(self.peek().is_some_and(|line| line.words[0] == kind), "a {kind} is expected");
+        ensure!(self.peek().is_some_and(|line| line.words[0] == kind), "expected `{kind}`");
         let line = self.take();
         line.check(&["key", "versions", "flexible", "unstable"], &[], 2)?;
         let name = match name {
@@ -268,7 +271,7 @@ impl Reader {
             let children = self.fields(level + 1, field.versions, structs)?;
             if !children.is_empty() {
                 let Base::Struct(name) = &field.base else {
-                    bail!("line {number}: a {:?} has no fields", field.base)
+                    bail!("line {number}: type {:?} cannot have fields", field.base)
                 };
                 structs.push(Struct { name: name.clone(), versions: field.versions, fields: children });
             }
@@ -307,7 +310,7 @@ fn field(line: &Line, within: Versions) -> Result<Field> {
         "bytes" => Base::Bytes,
         "records" => Base::Records,
         name if name.starts_with(|c: char| c.is_ascii_uppercase()) => Base::Struct(name.to_owned()),
-        name => bail!("{name} is no type"),
+        name => bail!("unknown type {name}"),
     };
     let versions = match line.fact("versions") {
         Some(text) => Versions::parse(text, within)?,
@@ -319,7 +322,10 @@ fn field(line: &Line, within: Versions) -> Result<Field> {
     };
     let tag = line.fact("tag").map(str::parse).transpose()?;
     let partly_nullable = nullable.is_some_and(|nullable| nullable != versions);
-    ensure!(tag.is_none() || !partly_nullable, "a tagged field is nullable always or never");
+    ensure!(
+        tag.is_none() || !partly_nullable,
+        "a tagged field must be nullable in all of its versions or in none"
+    );
     Ok(Field {
         name: line.word(0)?.to_owned(),
         base,
@@ -341,12 +347,12 @@ mod tests {
     fn message(text: &str) -> Result<Message> {
         match parse(&format!("module m\ndata Message {text}"))? {
             Schema::Module { mut messages, .. } => Ok(messages.remove(0)),
-            Schema::Apis(_) => bail!("a module was asked for"),
+            Schema::Apis(_) => bail!("expected a module"),
         }
     }
 
     #[test]
-    fn versions_narrow_from_the_outside_in() {
+    fn field_inherits_and_narrows_its_parents_versions() {
         let message = message(
             "versions=2-9 flexible=4+\n  List []Item versions=3+\n    A int8\n    B int8 versions=3-5\n",
         )
@@ -359,12 +365,12 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named_by_line() {
+    fn errors_report_the_line_and_cause() {
         for (text, complaint) in [
             ("versions=0\n  A int7\n", "line 3"),
             ("versions=0\n  A int8 versions=1\n", "versions 1 are not within 0"),
-            ("versions=0\n  A int8 taged=1\n", "what is taged=?"),
-            ("versions=0\n  A int8\n    B int8\n", "a Int8 has no fields"),
+            ("versions=0\n  A int8 taged=1\n", "unknown attribute taged="),
+            ("versions=0\n  A int8\n    B int8\n", "type Int8 cannot have fields"),
             ("versions=0\n    A int8\n", "indented too far"),
             ("flexible=0+\n", "versions are missing"),
         ] {

@@ -1,8 +1,11 @@
-//! The container image: an archive in the layout of the Open Container Initiative (image-spec 1.1), one layer.
+//! Builds the container image as a single-layer archive in the Open Container Initiative's layout (image-spec
+//! 1.1).
 //!
-//! Engines that read Docker's older archives find their `manifest.json` beside it, with the same blobs.
+//! For engines that read Docker's older archive format, the archive also has a `manifest.json` that refers to
+//! the same blobs.
 //!
-//! Defaults are in a file, not in the image's environment: whatever `KAFKA_*` variable a user gives wins over them.
+//! The defaults are in a file rather than in the image's environment, so that any `KAFKA_*` variable that a
+//! user sets overrides them.
 
 use super::Release;
 use super::date::Date;
@@ -13,10 +16,10 @@ use sha2::{Digest as _, Sha256};
 
 const CONFIGURATION: &str = "etc/klamm/server.properties";
 const DATA: &str = "var/lib/klamm";
-/// As in Kafka's images: a volume with its files can be read by Klamm as it is.
+/// The same user id as in Kafka's images, so that Klamm can use an existing Kafka volume unchanged.
 const USER: u64 = 1000;
 
-/// The archive's bytes.
+/// Builds the image archive.
 pub fn write(release: &Release) -> Result<Vec<u8>> {
     let layer = layer(release)?.tar("", release.epoch)?;
     let created = Date::of_epoch(release.epoch).rfc3339();
@@ -57,7 +60,7 @@ pub fn write(release: &Release) -> Result<Vec<u8>> {
     manifest["platform"] = json!({ "architecture": release.machine.debian, "os": "linux" });
     manifest["annotations"] = json!({
         "org.opencontainers.image.ref.name": release.version,
-        // Podman and containerd take the whole name from here.
+        // Podman and containerd read the full image name from this annotation.
         "io.containerd.image.name": format!("docker.io/library/klamm:{}", release.version),
     });
     let index = json!({
@@ -71,7 +74,7 @@ pub fn write(release: &Release) -> Result<Vec<u8>> {
     archive.tar("", release.epoch)
 }
 
-/// The container's files: no shell, no libraries.
+/// The container's file system, which has no shell and no libraries.
 fn layer(release: &Release) -> Result<Tree> {
     let mut tree = Tree::default();
     tree.file("usr/bin/klamm", 0o755, release.binary.clone());
@@ -81,12 +84,12 @@ fn layer(release: &Release) -> Result<Tree> {
     tree.file("usr/share/doc/klamm/LICENSE", 0o644, release.text("LICENSE")?);
     tree.file("usr/share/doc/klamm/THIRD-PARTY-LICENSES", 0o644, release.licences.clone());
     tree.folder("tmp", 0o1777, 0);
-    // A new volume takes its owner from here.
+    // A new volume inherits its owner from this directory.
     tree.folder(DATA, 0o755, USER);
     Ok(tree)
 }
 
-/// Stores a blob and gives what the specification calls its descriptor.
+/// Stores a blob and returns its OCI descriptor.
 fn add_blob(archive: &mut Tree, media_type: &str, bytes: Vec<u8>) -> Value {
     let descriptor = json!({ "mediaType": media_type, "digest": digest(&bytes), "size": bytes.len() });
     archive.file(&blob_path(&descriptor), 0o644, bytes);
@@ -111,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blob_lies_under_its_digest() {
+    fn blob_is_stored_under_its_digest() {
         let mut archive = Tree::default();
         let descriptor = add_blob(&mut archive, "text/plain", b"abc".to_vec());
         let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";

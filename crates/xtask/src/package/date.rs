@@ -1,29 +1,30 @@
-//! Seconds since 1970 as a date in UTC, written as the formats of packages want it.
+//! Converts a Unix timestamp to a UTC date, in the formats that packages need.
 
 const WEEKDAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// A date and the time of the day.
+/// A date and time of day.
 pub struct Date {
-    /// Since 1 January 1970, a Thursday.
+    /// Days since 1 January 1970, which was a Thursday.
     days: usize,
     year: usize,
-    /// 0 is January.
+    /// The month, where 0 is January.
     month_index: usize,
-    /// From 1.
+    /// The day of the month, starting at 1.
     day: usize,
-    /// `23:59:59`.
+    /// The time of day, such as `23:59:59`.
     time: String,
 }
 
 impl Date {
-    /// The date of a number of seconds since 1970.
+    /// Converts a number of seconds since the Unix epoch.
     pub fn of_epoch(epoch: u64) -> Self {
         let is_leap =
             |year: usize| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        let days = usize::try_from(epoch / 86_400).expect("64 bits");
-        let (mut day, mut year) = (days, 1970);
+        let days = usize::try_from(epoch / 86_400).expect("`usize` has 64 bits");
+        let mut day = days;
+        let mut year = 1970;
         while day >= 365 + usize::from(is_leap(year)) {
             day -= 365 + usize::from(is_leap(year));
             year += 1;
@@ -38,14 +39,15 @@ impl Date {
         Self { days, year, month_index, day: day + 1, time }
     }
 
-    /// `2026-01-31T23:59:59Z`.
+    /// Formats the date like `2026-01-31T23:59:59Z`.
     pub fn rfc3339(&self) -> String {
         format!("{}-{:02}-{:02}T{}Z", self.year, self.month_index + 1, self.day, self.time)
     }
 
-    /// `Sat, 31 Jan 2026 23:59:59 +0000`.
+    /// Formats the date like `Sat, 31 Jan 2026 23:59:59 +0000`.
     pub fn rfc2822(&self) -> String {
-        let (weekday, month) = (WEEKDAYS[self.days % 7], MONTHS[self.month_index]);
+        let weekday = WEEKDAYS[self.days % 7];
+        let month = MONTHS[self.month_index];
         format!("{weekday}, {:02} {month} {} {} +0000", self.day, self.year, self.time)
     }
 }
@@ -55,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn timestamps_convert_to_calendar_dates() {
         for (epoch, text) in [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_399, "2000-02-28T23:59:59Z"),

@@ -1,9 +1,11 @@
-//! `cargo xtask package`: what people install, written to `target/package`.
+//! `cargo xtask package`: builds the release packages in `target/package`.
 //!
-//! A `.tar.gz` for any Linux, a `.deb` and a container image, all with the same static binary. Every format is written
-//! here, file by file: neither Debian's tools nor a container engine is needed. What goes into them is in `packaging/`.
+//! It produces a `.tar.gz` for any Linux, a `.deb` and a container image, all with the same static binary.
+//! This module writes each format itself, so neither Debian's tools nor a container engine is needed. The
+//! other files that go into the packages are in `packaging/`.
 //!
-//! Invariant: from one binary and one commit come the same bytes, whoever packages them, and when.
+//! Invariant: the same binary and commit give byte-identical packages, regardless of who builds them and
+//! when.
 
 mod container;
 mod date;
@@ -17,27 +19,28 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tree::Tree;
 
-/// What all packages are made of.
+/// The inputs that all packages share.
 struct Release {
     root: PathBuf,
     version: &'static str,
     machine: Machine,
-    /// Seconds since 1970 that every file is dated with.
+    /// The timestamp of every file, in seconds since the Unix epoch.
     epoch: u64,
     binary: Vec<u8>,
-    /// The notices of all that is linked into the binary.
+    /// The licence notices of everything that is linked into the binary.
     licences: String,
 }
 
-/// How others call the architecture that this runs on.
+/// The names of the host's CPU architecture.
 struct Machine {
-    /// Rust, and Linux itself.
+    /// The name that Rust and Linux use.
     rust: &'static str,
-    /// Debian and containers.
+    /// The name that Debian and container images use.
     debian: &'static str,
 }
 
-/// Writes all packages to `folder` (`target/package` if not given), of `binary` if that is built already.
+/// Writes all packages to `folder`, which defaults to `target/package`. Packages `binary` if it is given, and
+/// builds a static binary otherwise.
 pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<()> {
     let machine = Machine::of_this()?;
     let binary = match binary {
@@ -53,8 +56,9 @@ pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<
         machine,
     };
     let folder = folder.map_or_else(|| root.join("target/package"), Path::to_owned);
-    std::fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
-    let (version, machine) = (release.version, &release.machine);
+    std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+    let version = release.version;
+    let machine = &release.machine;
     for (name, bytes) in [
         (format!("klamm-{version}-{}-linux.tar.gz", machine.rust), archive(&release)?),
         (format!("klamm_{version}_{}.deb", machine.debian), deb::write(&release)?),
@@ -67,7 +71,7 @@ pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<
     Ok(())
 }
 
-/// The `.tar.gz`: one folder, to be unpacked and run where it lies.
+/// Builds the `.tar.gz`, which contains one directory that can be unpacked anywhere and run in place.
 fn archive(release: &Release) -> Result<Vec<u8>> {
     let mut tree = Tree::default();
     tree.file("klamm", 0o755, release.binary.clone());
@@ -87,7 +91,7 @@ impl Release {
         Ok(self.text("packaging/server.properties")?.replace("@LOG_DIRS@", log_dirs))
     }
 
-    /// The manual and the notices, below `folder`.
+    /// Adds the documentation and the licence notices under `folder`.
     fn add_documents(&self, tree: &mut Tree, folder: &str) -> Result<()> {
         for name in ["CHANGELOG.md", "README.md"] {
             tree.file(&format!("{folder}{name}"), 0o644, self.text(name)?);
@@ -105,16 +109,18 @@ impl Release {
 
 impl Machine {
     fn of_this() -> Result<Self> {
-        ensure!(cfg!(target_os = "linux"), "packages are for Linux, and made there");
+        ensure!(cfg!(target_os = "linux"), "packages can only be built on Linux");
         match std::env::consts::ARCH {
             rust @ "x86_64" => Ok(Self { rust, debian: "amd64" }),
             rust @ "aarch64" => Ok(Self { rust, debian: "arm64" }),
-            other => bail!("nobody has packaged Klamm for {other} yet; its names go into package/mod.rs"),
+            other => {
+                bail!("packaging is not supported on {other}; add the architecture's names to package/mod.rs")
+            }
         }
     }
 }
 
-/// `SOURCE_DATE_EPOCH` as reproducible-builds.org defines it, else the date of the commit.
+/// Returns `SOURCE_DATE_EPOCH` as defined by reproducible-builds.org, or the commit date if it is not set.
 fn epoch(root: &Path) -> Result<u64> {
     let text = match std::env::var("SOURCE_DATE_EPOCH") {
         Ok(text) => text,
@@ -122,9 +128,9 @@ fn epoch(root: &Path) -> Result<u64> {
             let mut git = Command::new("git");
             git.args(["log", "-1", "--format=%ct"]).current_dir(root);
             let output = git.output().context("run git log")?;
-            ensure!(output.status.success(), "no commit to take the date from: set SOURCE_DATE_EPOCH");
+            ensure!(output.status.success(), "cannot read the commit date; set SOURCE_DATE_EPOCH");
             String::from_utf8_lossy(&output.stdout).into_owned()
         }
     };
-    text.trim().parse().with_context(|| format!("{text:?} is no number of seconds"))
+    text.trim().parse().with_context(|| format!("{text:?} is not a number of seconds"))
 }

@@ -1,8 +1,9 @@
-//! What generated code asks of `version`.
+//! Generates conditions on `version`.
 
 use super::super::schema::Versions;
 
-/// What `version` must meet to be among `versions`, when it is known to be among `within`.
+/// The condition under which `version` is in `versions`, given that it is in `within`. `None` if that is
+/// always true.
 pub fn condition(versions: Versions, within: Versions) -> Option<String> {
     let from = versions.first > within.first;
     let to = versions.last < within.last;
@@ -15,7 +16,7 @@ pub fn condition(versions: Versions, within: Versions) -> Option<String> {
     }
 }
 
-/// The condition of the other versions.
+/// Negates a condition that [`condition`] returned.
 pub fn negate(condition: &str) -> String {
     for (operator, opposite) in [(" >= ", " < "), (" <= ", " > "), (" == ", " != ")] {
         if condition.contains(operator) {

@@ -1,4 +1,4 @@
-//! One message: its structures, their defaults, and how they are read and written.
+//! Generates the code of one message: its structs, their defaults, and their encoding and decoding.
 
 mod condition;
 mod read;
@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result};
 use super::names;
 use super::schema::{Base, Field, Message, Struct, Versions};
 
-/// The structures of one message and what they implement. A structure whose name is among `clashes` gets `prefix`.
+/// Generates the structs of one message and their impls. A struct whose name is in `clashes` gets `prefix`.
 pub fn code(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Result<String> {
     let name = &message.body.name;
     let cx = MessageCode { message, clashes, prefix };
@@ -46,7 +46,7 @@ pub fn code(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Resu
     Ok(text)
 }
 
-/// The names of the structures that [`code`] makes.
+/// The names of the structs that [`code`] generates.
 pub fn structures(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Vec<String> {
     let cx = MessageCode { message, clashes, prefix };
     let parts = message.structs.iter().map(|part| cx.rust_name(&part.name));
@@ -74,7 +74,8 @@ impl MessageCode<'_> {
         let default = if derives_default { ", Default" } else { "" };
         write!(text, "\n/// {doc}\n#[derive(Clone, Debug, PartialEq{default})]\npub struct {name} {{\n")?;
         for field in &part.fields {
-            let (doc, name) = (field_doc(field, part.versions), names::field(&field.name));
+            let doc = field_doc(field, part.versions);
+            let name = names::field(&field.name);
             write!(text, "/// {doc}\npub {name}: {},\n", self.rust_type(field))?;
         }
         text.push_str("}\n");
@@ -102,7 +103,7 @@ impl MessageCode<'_> {
         Ok(())
     }
 
-    /// With underscores where the body needs no argument.
+    /// Writes one method. Parameters that the body does not use get a leading underscore.
     fn function(
         &self,
         text: &mut String,
@@ -140,7 +141,7 @@ impl MessageCode<'_> {
         if is_option(field) { format!("Option<{whole}>") } else { whole }
     }
 
-    /// The expression, and whether it is what `derive(Default)` gives.
+    /// Returns the expression for the field's default, and whether `derive(Default)` gives the same value.
     fn default_value(&self, field: &Field) -> (String, bool) {
         let empty = match &field.base {
             _ if field.is_array => "Vec::new()".to_owned(),
@@ -168,7 +169,8 @@ impl MessageCode<'_> {
         Versions { first: self.message.flexible_from.unwrap_or(i16::MAX), last: i16::MAX }
     }
 
-    /// The argument to pass, and the line that makes it.
+    /// Returns the expression for the `flexible` argument, and the statement that defines it if one is
+    /// needed.
     fn flexible(&self, versions: Versions) -> (&'static str, String) {
         match self.message.flexible_from {
             Some(first) if first <= versions.first => ("true", String::new()),
@@ -195,7 +197,7 @@ fn scalar_name(base: &Base) -> &'static str {
         Base::Int64 => "i64",
         Base::Float64 => "f64",
         Base::Uuid => "uuid",
-        Base::String | Base::Bytes | Base::Records | Base::Struct(_) => unreachable!("no scalar"),
+        Base::String | Base::Bytes | Base::Records | Base::Struct(_) => unreachable!("not a scalar type"),
     }
 }
 
@@ -226,7 +228,7 @@ fn field_doc(field: &Field, within: Versions) -> String {
     doc + "."
 }
 
-/// Whether a variable of that name occurs: not a field's.
+/// Whether `code` uses a variable of this name. A field of the same name does not count.
 fn mentions(code: &str, variable: &str) -> bool {
     let in_name = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     code.match_indices(variable).any(|(start, _)| {

@@ -1,4 +1,4 @@
-//! How a structure is read.
+//! Generates the code that decodes a struct.
 
 use std::fmt::Write as _;
 
@@ -35,7 +35,7 @@ impl MessageCode<'_> {
             writeln!(body, "{name}: {value},")?;
         }
         if !has_tags {
-            ensure!(tagged.is_empty(), "{} has tags in no flexible version", part.name);
+            ensure!(tagged.is_empty(), "{} has tagged fields but no flexible version", part.name);
             body.push_str("})\n");
             return Ok(body);
         }
@@ -48,7 +48,8 @@ impl MessageCode<'_> {
             for field in tagged {
                 let guard = condition(field.versions, part.versions.and(self.flexible_versions()));
                 let guard = guard.map(|text| format!(" if {text}")).unwrap_or_default();
-                let (tag, name) = (field.tag.context("tagged")?, names::field(&field.name));
+                let tag = field.tag.context("the field has no tag")?;
+                let name = names::field(&field.name);
                 let value = match field.base {
                     Base::Struct(_) if is_option(field) && !field.is_array => {
                         "Value::get(d, true, version)?".to_owned()

@@ -1,4 +1,5 @@
-//! How few bytes a structure can have: what bounds the length of an array by the bytes that are left.
+//! Computes a struct's minimum encoded size, which the decoder uses to check an array's length against the
+//! remaining bytes.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -6,11 +7,11 @@ use super::super::schema::{Base, Struct};
 use super::MessageCode;
 
 impl MessageCode<'_> {
-    /// In the version in which it is shortest.
+    /// The smallest encoded size across all versions of the struct.
     pub(super) fn size_min(&self, part: &Struct) -> Result<usize> {
         let sizes =
             (part.versions.first..=part.versions.last).map(|version| self.struct_size(part, version, 0));
-        sizes.collect::<Result<Vec<_>>>()?.into_iter().min().context("no version")
+        sizes.collect::<Result<Vec<_>>>()?.into_iter().min().context("the struct has no versions")
     }
 
     fn struct_size(&self, part: &Struct, version: i16, depth: usize) -> Result<usize> {
@@ -52,7 +53,11 @@ impl MessageCode<'_> {
                 Base::Struct(_) if is_null => 1,
                 Base::Struct(name) => {
                     let part = self.message.structs.iter().find(|part| part.name == *name);
-                    self.struct_size(part.with_context(|| format!("no struct {name}"))?, version, depth + 1)?
+                    self.struct_size(
+                        part.with_context(|| format!("unknown struct {name}"))?,
+                        version,
+                        depth + 1,
+                    )?
                 }
             };
         }

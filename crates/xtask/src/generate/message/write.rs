@@ -1,4 +1,4 @@
-//! How a structure is written.
+//! Generates the code that encodes a struct.
 
 use std::fmt::Write as _;
 
@@ -54,7 +54,8 @@ impl MessageCode<'_> {
             let is_set = self.is_set(field);
             let guard = condition(field.versions, part.versions.and(self.flexible_versions()));
             present.push(guard.map(|guard| format!("{guard} && {is_set}")).unwrap_or(is_set));
-            let (tag, name) = (field.tag.context("tagged")?, names::field(&field.name));
+            let tag = field.tag.context("the field has no tag")?;
+            let name = names::field(&field.name);
             write!(writes, "if present[{index}] {{\ns.tagged({tag}, &self.{name}, version)?;\n}}\n")?;
         }
         Ok(format!("let present = [{}];\ns.tag_count(present);\n{writes}", present.join(", ")))
@@ -107,7 +108,7 @@ impl MessageCode<'_> {
         format!("EncodeError::unless_default({}, {:?}, version)?;\n", self.is_set(field), field.name)
     }
 
-    /// An expression: the field does not hold its default.
+    /// An expression that is true if the field differs from its default.
     fn is_set(&self, field: &Field) -> String {
         let value = format!("self.{}", names::field(&field.name));
         if is_option(field) {
