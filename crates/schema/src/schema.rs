@@ -1,4 +1,5 @@
-//! A parsed schema of any of the three languages: all that the crate offers, handed on to the language's module.
+//! A parsed schema in any of the three languages. This is the crate's main API; each operation is delegated
+//! to the language's module.
 
 use crate::avro::{self, Avro, Form};
 use crate::comparison::{Incompatibility, Policy};
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::OnceLock;
 
-/// A schema with all that it refers to.
+/// A parsed schema together with its dependencies.
 pub struct Schema {
     language: Language,
     canonical: String,
@@ -30,12 +31,14 @@ enum Language {
 }
 
 impl Schema {
-    /// Reads `text`, which for Protobuf may also be base64 of a `FileDescriptorProto`.
+    /// Parses `text`. For Protobuf, it may also be a base64-encoded `FileDescriptorProto`.
     ///
-    /// `dependencies` are its references and theirs, each before its users.
+    /// `dependencies` are the schema's direct and transitive references. Each must come before the schemas
+    /// that use it.
     ///
     /// # Errors
-    /// If the text or a dependency is no schema, names what none of them defines, or is beyond the limits.
+    /// Fails if the text or a dependency is not a valid schema, uses a name that none of them defines, or
+    /// exceeds the limits.
     pub fn parse(
         schema_type: SchemaType,
         text: &str,
@@ -45,9 +48,10 @@ impl Schema {
         if text.len() + dependencies.iter().map(|dependency| dependency.text.len()).sum::<usize>()
             > TEXT_BYTES_MAX
         {
-            return Err(
-                Fault::new(format_args!("more than {TEXT_BYTES_MAX} bytes with its references")).into()
-            );
+            return Err(Fault::new(format_args!(
+                "the schema and its references exceed {TEXT_BYTES_MAX} bytes"
+            ))
+            .into());
         }
         let language = match schema_type {
             SchemaType::Avro => Language::Avro(Avro::parse(text, dependencies, validation)?),
@@ -58,7 +62,8 @@ impl Schema {
         };
         let canonical = match &language {
             Language::Avro(avro) => {
-                // Definitions move to their first use, which may nest them too deep to be read again.
+                // Printing moves each definition to its first use, which may nest the result too deeply to be
+                // parsed again.
                 let canonical = avro.print(Form::Canonical);
                 json::parse(&canonical)?;
                 canonical
@@ -67,21 +72,23 @@ impl Schema {
             Language::Protobuf(protobuf) => protobuf.canonical(),
         };
         if canonical.len() > TEXT_BYTES_MAX {
-            return Err(
-                Fault::new(format_args!("more than {TEXT_BYTES_MAX} bytes when it is printed")).into()
-            );
+            return Err(Fault::new(format_args!(
+                "the canonical form of the schema exceeds {TEXT_BYTES_MAX} bytes"
+            ))
+            .into());
         }
         Ok(Self { language, canonical, structure_hash: OnceLock::new() })
     }
 
-    /// Frees the regular expressions that encoding has compiled, up to 64 MiB. A server calls it before it keeps the schema.
+    /// Frees the regular expressions that were compiled during encoding, which can take up to 64 MiB. A
+    /// server should call this before it caches the schema.
     pub fn release_patterns(&self) {
         if let Language::Json(json) = &self.language {
             json.release_patterns();
         }
     }
 
-    /// Its language.
+    /// Returns the schema's language.
     pub fn schema_type(&self) -> SchemaType {
         match self.language {
             Language::Avro(_) => SchemaType::Avro,
@@ -90,12 +97,14 @@ impl Schema {
         }
     }
 
-    /// The text that a registry stores and takes the fingerprint of. Parsed again, it gives itself.
+    /// Returns the text that a registry stores and fingerprints. Parsing it again gives the same canonical
+    /// text.
     pub fn canonical(&self) -> &str {
         &self.canonical
     }
 
-    /// The canonical text of the normal form, in which all is sorted whose order means nothing.
+    /// Returns the canonical text of the normalized schema, in which everything whose order is irrelevant is
+    /// sorted.
     pub fn normalized(&self) -> String {
         match &self.language {
             Language::Avro(avro) => avro.print(Form::Normal),
@@ -104,8 +113,10 @@ impl Schema {
         }
     }
 
-    /// `resolved` of Avro: with its references written out. `serialized` of Protobuf: base64 of its
-    /// `FileDescriptorProto`. `None` for a format that the language does not have.
+    /// Returns the schema in the given format, or `None` if the language does not have that format.
+    ///
+    /// For Avro, `resolved` inlines the references. For Protobuf, `serialized` is the base64-encoded
+    /// `FileDescriptorProto`.
     pub fn formatted(&self, format: &str) -> Option<String> {
         match (&self.language, format.to_ascii_lowercase().as_str()) {
             (Language::Avro(avro), "resolved") => Some(avro.print(Form::Resolved)),
@@ -114,23 +125,25 @@ impl Schema {
         }
     }
 
-    /// Whether both say the same, dependencies included, however they were printed. An Avro schema with its
-    /// references written out is the same as the one with references.
+    /// Returns whether both schemas are equivalent, including their dependencies and ignoring formatting. An
+    /// Avro schema with inlined references is equivalent to the one that uses references.
     pub fn is_same_as(&self, other: &Self) -> bool {
         self.schema_type() == other.schema_type()
             && self.structure_hash() == other.structure_hash()
             && self.structure() == other.structure()
     }
 
-    /// Shared by schemas of which [`Schema::is_same_as`] holds. For an index in memory: a release may change it.
+    /// Returns a hash that is equal for schemas for which [`Schema::is_same_as`] is true. Use it only for
+    /// in-memory indexes, because it may change between releases.
     pub fn structure_hash(&self) -> u64 {
         *self.structure_hash.get_or_init(|| xxhash_rust::xxh3::xxh3_64(self.structure().as_bytes()))
     }
 
-    /// Why this schema does not read what `writer` wrote; empty if it is backward compatible with it.
+    /// Returns the reasons why this schema cannot read data written with `writer`. The list is empty if this
+    /// schema is backward compatible with `writer`.
     ///
     /// # Errors
-    /// If the answer takes more work than the limits allow.
+    /// Fails if the check needs more work than the limits allow.
     pub fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
         match (&self.language, &writer.language) {
             _ if self.is_same_as(writer) => Ok(Vec::new()),
@@ -141,7 +154,7 @@ impl Schema {
                 path: "/".to_owned(),
                 rule: "SCHEMA_TYPE_CHANGED",
                 description: format!(
-                    "the reader is {}, the writer {}",
+                    "the reader is {}, but the writer is {}",
                     self.schema_type(),
                     writer.schema_type()
                 ),
@@ -149,8 +162,8 @@ impl Schema {
         }
     }
 
-    /// The fields of the outermost record, the properties of the outermost object, or the fields of the outermost
-    /// messages.
+    /// Returns the names of the top-level fields: those of the root Avro record, the root JSON object, or the
+    /// top-level Protobuf messages.
     pub fn field_names(&self) -> Vec<String> {
         match &self.language {
             Language::Avro(avro) => avro.field_names(),
@@ -159,19 +172,21 @@ impl Schema {
         }
     }
 
-    /// A record as JSON without spaces. `payload` is what follows the id, with the path to a Protobuf message.
+    /// Decodes a record into compact JSON. `payload` is everything after the schema ID, including the
+    /// Protobuf message indexes.
     ///
     /// # Errors
-    /// If the bytes are no record of this schema, or the text would be beyond the limits. A record of JSON Schema only
-    /// has to be JSON: serializers do not validate unless they are told to.
+    /// Fails if the bytes are not a record of this schema, or if the output would exceed the limits. A JSON
+    /// Schema record only has to be valid JSON, because serializers do not validate unless they are
+    /// configured to.
     pub fn decode(&self, payload: &[u8]) -> Result<String, DecodeError> {
         self.decode_as(payload, JsonForm::Standard)
     }
 
-    /// Like [`Schema::decode`], in either form of JSON.
+    /// Like [`Schema::decode`], but writes the given form of JSON.
     ///
     /// # Errors
-    /// As for [`Schema::decode`].
+    /// Fails in the same cases as [`Schema::decode`].
     pub fn decode_as(&self, payload: &[u8], form: JsonForm) -> Result<String, DecodeError> {
         Ok(match &self.language {
             Language::Avro(avro) => avro.decode(payload, form),
@@ -180,10 +195,10 @@ impl Schema {
         }?)
     }
 
-    /// Reads a record into a serde type. Fields are matched by their names in the schema.
+    /// Deserializes a record into a serde type. Fields are matched by their names in the schema.
     ///
     /// # Errors
-    /// If the bytes are not a record of this schema, or do not fit the type.
+    /// Fails if the bytes are not a record of this schema, or if the record does not match the type.
     pub fn deserialize<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, DecodeError> {
         Ok(match &self.language {
             Language::Avro(avro) => avro.deserialize(payload),
@@ -192,20 +207,22 @@ impl Schema {
         }?)
     }
 
-    /// The payload of the record that `json` spells as [`Schema::decode`] does; the value of an Avro union may also
-    /// stand alone. `message` names a Protobuf message, with or without its package; the default is the first.
+    /// Encodes `json`, in the form that [`Schema::decode`] writes, and returns the payload. An Avro union
+    /// value may also be given without its wrapper object.
+    ///
+    /// `message` names a Protobuf message, with or without its package. The default is the first message.
     ///
     /// # Errors
-    /// If the text is no JSON, does not fit the schema, or is beyond the limits.
+    /// Fails if the text is not valid JSON, does not match the schema, or exceeds the limits.
     pub fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, EncodeError> {
         self.encode_as(json, message, JsonForm::Standard)
     }
 
-    /// Like [`Schema::encode`]. Both forms accept decimals, dates, times and UUIDs as text. They differ in a string that could
-    /// be either the text of a decimal or its bytes.
+    /// Like [`Schema::encode`], but reads the given form of JSON. Both forms accept decimals, dates, times
+    /// and UUIDs as text. They differ for a string that could be either the text of a decimal or its bytes.
     ///
     /// # Errors
-    /// As for [`Schema::encode`].
+    /// Fails in the same cases as [`Schema::encode`].
     pub fn encode_as(
         &self,
         json: &str,
@@ -224,10 +241,11 @@ impl Schema {
         )?)
     }
 
-    /// The payload of a serde type. `message` is as in [`Schema::encode`].
+    /// Serializes a serde type and returns the payload. `message` has the same meaning as in
+    /// [`Schema::encode`].
     ///
     /// # Errors
-    /// If the value does not fit the schema, or is beyond the limits.
+    /// Fails if the value does not match the schema, or exceeds the limits.
     pub fn serialize<T: Serialize + ?Sized>(
         &self,
         value: &T,
@@ -255,13 +273,14 @@ impl Schema {
         }
     }
 
-    /// Whether the two forms of JSON can read the same input differently, which only Avro's decimals allow.
+    /// Returns whether the two forms of JSON can interpret the same input differently. This is possible only
+    /// with Avro decimals.
     pub fn has_ambiguous_input(&self) -> bool {
         matches!(&self.language, Language::Avro(avro) if avro.has_decimals())
     }
 
-    /// The name that subject name strategies use: the full name of the Avro type or of the Protobuf `message` (by default the
-    /// first), or the `title` of a JSON Schema.
+    /// Returns the name that subject name strategies use: the full name of the Avro type or of the Protobuf
+    /// `message` (by default the first), or the `title` of a JSON Schema.
     pub fn record_name(&self, message: Option<&str>) -> Option<&str> {
         match &self.language {
             Language::Avro(avro) => avro.name(),
@@ -270,10 +289,10 @@ impl Schema {
         }
     }
 
-    /// The records and fields of its own text that have tags, each with its tags.
+    /// Returns the tagged records and fields in the schema's own text, each with its tags.
     ///
     /// # Errors
-    /// If the path of a record or a field is longer than a name may be.
+    /// Fails if the path of a record or a field exceeds the length limit for names.
     pub fn tags(&self) -> Result<Vec<(Entity, Vec<String>)>, InvalidSchema> {
         let mut found = Vec::new();
         self.visit_entities(&mut |names, tags| {
@@ -282,10 +301,10 @@ impl Schema {
         Ok(found)
     }
 
-    /// Its text with the tags changed.
+    /// Returns the schema's text with the tag changes applied.
     ///
     /// # Errors
-    /// If the entity of a required change does not exist, or as for [`Schema::tags`].
+    /// Fails if the entity of a required change does not exist, and in the same cases as [`Schema::tags`].
     pub fn with_tags(&self, changes: &BTreeMap<Entity, TagChange>) -> Result<String, InvalidSchema> {
         Ok(tags::apply(changes, |visitor| self.visit_entities(visitor))?)
     }

@@ -1,4 +1,5 @@
-//! What comes with the text of a schema: its language, the texts it refers to, and how strictly to read it.
+//! The inputs that accompany a schema's text: its language, its dependencies, and how strictly to validate
+//! it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +17,7 @@ pub enum SchemaType {
 }
 
 impl SchemaType {
-    /// As the registry's API and topic spell it.
+    /// Returns the name that is used in the registry's API and in its topic.
     pub fn name(self) -> &'static str {
         match self {
             Self::Avro => "AVRO",
@@ -35,7 +36,7 @@ impl fmt::Display for SchemaType {
 impl FromStr for SchemaType {
     type Err = UnknownSchemaType;
 
-    /// Takes [`SchemaType::name`] in any case.
+    /// Parses a [`SchemaType::name`], ignoring case.
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         [Self::Avro, Self::Json, Self::Protobuf]
             .into_iter()
@@ -44,25 +45,26 @@ impl FromStr for SchemaType {
     }
 }
 
-/// A name that is none of [`SchemaType`]'s.
+/// The error for a name that is not a [`SchemaType`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown schema type `{0:.100}`: there are AVRO, JSON and PROTOBUF")]
+#[error("unknown schema type `{0:.100}`: expected AVRO, JSON or PROTOBUF")]
 pub struct UnknownSchemaType(pub String);
 
-/// A schema that another refers to, directly or through others.
+/// A schema that another schema references, directly or transitively.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dependency {
-    /// The name of the reference: a type of Avro, the target of a `$ref`, the path of an `import`.
+    /// The name of the reference: an Avro type name, the target of a `$ref`, or the path of an `import`.
     pub name: String,
-    /// Its text, in the language of its user.
+    /// The text of the referenced schema, in the same language as the schema that references it.
     pub text: Arc<str>,
 }
 
-/// How much a schema must get right. Dependencies are always read leniently.
+/// How strictly a schema is validated. Dependencies are always parsed leniently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Validation {
-    /// For new schemas: names, defaults and the values of keywords are checked.
+    /// For new schemas. Names, defaults and keyword values are checked.
     Strict,
-    /// For stored ones, which another registry may have let in: enough to know the shape of the data.
+    /// For stored schemas, which another registry may have accepted. The schema only has to define the shape
+    /// of the data.
     Lenient,
 }

@@ -1,34 +1,37 @@
-//! Tags on the records and fields of a schema, such as `PII`. Clients apply rules, such as encryption, by them.
+//! Tags such as `PII` on the records and fields of a schema. Clients use them to apply rules such as
+//! encryption.
 //!
-//! Each language finds its own entities and calls a visitor with them. Paths are spelled as in Confluent's API.
+//! Each language module finds its own entities and passes them to a visitor. Paths have the same format as in
+//! Confluent's API.
 
 use crate::error::{Fault, fail};
 use crate::json::{Json, Object};
 use crate::limits::check_name_size;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Where Avro and JSON Schema keep the tags of an entity.
+/// The attribute in which Avro and JSON Schema store the tags of an entity.
 const TAGS_ATTRIBUTE: &str = "confluent:tags";
 
-/// What can have tags.
+/// The kinds of schema element that can have tags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EntityKind {
     /// An Avro record, a JSON object or a Protobuf message.
     Record,
-    /// One of its fields or properties.
+    /// A field or property of a record.
     Field,
 }
 
 /// A record or a field of a schema.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entity {
-    /// Which of the two it is.
+    /// Whether the entity is a record or a field.
     pub kind: EntityKind,
-    /// Such as `shop.Order.id` in Avro, `object.id` in JSON Schema, or `Order.id` in Protobuf.
+    /// The entity's path, such as `shop.Order.id` in Avro, `object.id` in JSON Schema, or `Order.id` in
+    /// Protobuf.
     pub path: String,
 }
 
-/// How the tags of one entity change. Removals are applied last.
+/// A change to the tags of one entity. Removals are applied after additions.
 #[derive(Clone, Debug, Default)]
 pub struct TagChange {
     /// The tags to add.
@@ -39,7 +42,7 @@ pub struct TagChange {
     pub is_required: bool,
 }
 
-/// Receives all names of one entity, the usual one first, and may change its tags.
+/// A visitor that receives all names of one entity, with the primary name first, and may modify its tags.
 pub(crate) type EntityVisitor<'a> = dyn FnMut(&[Entity], &mut Vec<String>) + 'a;
 
 impl Entity {
@@ -66,7 +69,7 @@ pub(crate) fn apply(
     changes: &BTreeMap<Entity, TagChange>,
     visit_all: impl Fn(&mut EntityVisitor<'_>) -> Result<String, Fault>,
 ) -> Result<String, Fault> {
-    // For each name in `changes`, the usual names of the entities that answer to it.
+    // For each name in `changes`, the primary names of the entities that it matches.
     let mut matches: BTreeMap<Entity, Vec<Entity>> = BTreeMap::new();
     visit_all(&mut |names, _| {
         for name in names.iter().filter(|name| changes.contains_key(name)) {
@@ -75,14 +78,16 @@ pub(crate) fn apply(
     })?;
     let mut by_entity: BTreeMap<&Entity, Vec<&TagChange>> = BTreeMap::new();
     for (name, change) in changes {
-        let (path, kind) = (&name.path, if name.kind == EntityKind::Record { "record" } else { "field" });
+        let path = &name.path;
+        let kind = if name.kind == EntityKind::Record { "record" } else { "field" };
         let entity = match matches.get(name).map_or(&[][..], Vec::as_slice) {
             all if all.contains(name) => name,
             [first, others @ ..] if others.iter().all(|other| other == first) => first,
             _ if !change.is_required => continue,
             [] => return fail!("the schema has no {kind} `{path:.200}` to tag"),
             [first, .., last] | [first @ last] => {
-                let (first, last) = (&first.path, &last.path);
+                let first = &first.path;
+                let last = &last.path;
                 return fail!("`{path:.200}` could be `{first:.200}` or `{last:.200}`; use the full name");
             }
         };

@@ -1,9 +1,9 @@
-//! The integers and runs of bytes that Avro and Protobuf share. A length is checked against what is there, never
-//! allocated.
+//! The varints and byte slices that Avro and Protobuf have in common. A length from the input is checked
+//! against the remaining bytes, and never sizes an allocation.
 
 use crate::error::{Fault, fail};
 
-/// Bytes not yet read.
+/// A cursor over the bytes that have not been read yet.
 #[derive(Clone, Copy)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
@@ -17,7 +17,7 @@ impl<'a> Reader<'a> {
                 return Ok(value);
             }
         }
-        fail!("an integer is longer than ten bytes")
+        fail!("a varint is longer than ten bytes")
     }
 
     pub(crate) fn zigzag(&mut self) -> Result<i64, Fault> {
@@ -27,14 +27,14 @@ impl<'a> Reader<'a> {
     pub(crate) fn take(&mut self, length: u64) -> Result<&'a [u8], Fault> {
         let parts = usize::try_from(length).ok().and_then(|length| self.0.split_at_checked(length));
         let Some((taken, rest)) = parts else {
-            return fail!("{length} bytes are announced, and {} are left", self.0.len());
+            return fail!("expected {length} bytes, but only {} remain", self.0.len());
         };
         self.0 = rest;
         Ok(taken)
     }
 
     pub(crate) fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], Fault> {
-        let Some((taken, rest)) = self.0.split_first_chunk() else { return fail!("the bytes end too early") };
+        let Some((taken, rest)) = self.0.split_first_chunk() else { return fail!("unexpected end of input") };
         self.0 = rest;
         Ok(*taken)
     }

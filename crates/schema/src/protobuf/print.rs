@@ -1,5 +1,5 @@
-//! A `.proto` file in the layout that Confluent's registry stores, down to the spaces on empty lines: fingerprints are
-//! taken over it.
+//! Prints a `.proto` file in exactly the layout that Confluent's registry stores, including the spaces on
+//! empty lines, because fingerprints are computed over that text.
 
 use super::lexer::escape;
 use super::syntax::{
@@ -20,7 +20,7 @@ struct Printer {
     syntax: Syntax,
 }
 
-/// The groups of a message that are still to be printed.
+/// The groups of a message that remain to be printed.
 type Groups<'a> = BTreeMap<&'a str, &'a Message>;
 
 impl Printer {
@@ -69,7 +69,7 @@ impl Printer {
             this.options_in_brackets(options);
             this.put(";\n");
         });
-        // Before the types of a message, after those of a file.
+        // `extend` blocks come before the nested types in a message, but after the types in a file.
         if indent > 0 {
             self.extends(indent, message, groups);
         }
@@ -228,7 +228,8 @@ impl Printer {
         }
     }
 
-    /// The line break ends the line of an opening bracket, or makes an empty one.
+    /// Writes a line break and then an indented section. The line break ends the line of an opening bracket,
+    /// or produces an empty line.
     fn indented(&mut self, indent: usize, print: impl FnOnce(&mut Self)) {
         self.put("\n");
         self.level += indent;
@@ -236,7 +237,7 @@ impl Printer {
         self.level -= indent;
     }
 
-    /// `text` has a line break at its end or not at all.
+    /// Appends `text`, indented if it starts a line. `text` may contain a line break only at its end.
     fn put(&mut self, text: &str) {
         if self.out.ends_with('\n') {
             self.out.push_str(&"  ".repeat(self.level));

@@ -1,10 +1,10 @@
-//! Protobuf's fifteen scalar types, and their values on the wire.
+//! Protobuf's fifteen scalar types and their wire encodings.
 
 use super::fields::{self, FIXED_32, FIXED_64, Raw, VARINT, WITH_LENGTH};
 use crate::error::{Fault, fail};
 use crate::wire::{Reader, from_zigzag, put_varint, put_zigzag};
 
-/// Numbered as in descriptors.
+/// A scalar type. The discriminants are the type numbers used in descriptors.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Scalar {
     Double = 1,
@@ -24,7 +24,7 @@ pub(super) enum Scalar {
     Sint64 = 18,
 }
 
-/// The types of descriptors that are no scalars.
+/// The descriptor type numbers that are not scalars.
 pub(super) const TYPE_GROUP: i64 = 10;
 pub(super) const TYPE_MESSAGE: i64 = 11;
 pub(super) const TYPE_ENUM: i64 = 14;
@@ -82,7 +82,7 @@ impl Scalar {
         matches!(self, Self::Int64 | Self::Uint64 | Self::Sint64 | Self::Fixed64 | Self::Sfixed64)
     }
 
-    /// The value of a field that is not repeated: the last one, or zero.
+    /// Reads a singular field: its last occurrence, or the zero value if there is none.
     pub(super) fn last<'a>(self, occurrences: &[Raw<'a>]) -> Result<Value<'a>, Fault> {
         match occurrences.last() {
             None => self.read(if self.wire_type() == WITH_LENGTH { &[] } else { &[0; 8] }),
@@ -91,7 +91,7 @@ impl Scalar {
         }
     }
 
-    /// The values of a repeated field, packed or not.
+    /// Calls `visit` for each value of a repeated field, whether or not it is packed.
     pub(super) fn each<'a>(
         self,
         occurrences: &[Raw<'a>],
@@ -110,7 +110,7 @@ impl Scalar {
         Ok(())
     }
 
-    /// Integers that are too wide are cut, as by every implementation.
+    /// Reads one value. An integer that is too wide for the type is truncated, as in every implementation.
     pub(super) fn read(self, bytes: &[u8]) -> Result<Value<'_>, Fault> {
         let bits = match self.wire_type() {
             VARINT => Reader(bytes).varint()?,
@@ -132,7 +132,7 @@ impl Scalar {
         })
     }
 
-    /// The bytes of `value`, if this is an integer type that holds it.
+    /// Encodes `value`. Returns `None` unless this is an integer type that can represent it.
     pub(super) fn write_integer(self, value: i128) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         match self.wire_type() {

@@ -1,5 +1,5 @@
-//! A Protobuf schema: its file, read from text or a descriptor, and the files it imports, found among the dependencies
-//! and the built-in ones.
+//! A Protobuf schema: its own file, parsed from text or a descriptor, and its imports, resolved among the
+//! dependencies and the built-in files.
 
 use super::builtin::{STANDARD_OPTIONS, builtin, is_builtin, is_well_known};
 use super::decode::Style;
@@ -28,7 +28,8 @@ pub(crate) struct Protobuf {
     references: References,
 }
 
-/// By path, each with the scope of its package. Without built-in files, which only some clients register.
+/// The imported files by path, each with the scope of its package. Built-in files are excluded, because only
+/// some clients register them.
 type References = BTreeMap<String, (File, ScopeIndex)>;
 
 impl Protobuf {
@@ -39,7 +40,8 @@ impl Protobuf {
     ) -> Result<Self, Fault> {
         let schema = Self::link(read(text)?, dependencies, validation)?;
         match as_descriptor(text) {
-            // Only now are the options known that the file and its imports define.
+            // Convert the descriptor again, because the options that the file and its imports define are
+            // known only after linking.
             Some(bytes) => Self::link(from_descriptor(&bytes, &schema.pool)?, dependencies, validation),
             None => Ok(schema),
         }
@@ -54,7 +56,7 @@ impl Protobuf {
     }
 
     pub(crate) fn serialized(&self) -> String {
-        // A client cannot load a descriptor with an import that it has no file for.
+        // Drop unresolved imports, because a client cannot load a descriptor whose import it has no file for.
         let mut file = self.file.clone();
         file.imports.retain(|(kind, path)| {
             matches!(kind, Import::Weak | Import::ForOptions)
@@ -66,8 +68,10 @@ impl Protobuf {
         BASE64_STANDARD.encode(to_descriptor(file, pool))
     }
 
-    /// `file` with the import that defines Confluent's options, if it uses them without. Clients find tags in the
-    /// descriptor, and would not encrypt a field whose tags are only in the text.
+    /// Adds the import that defines Confluent's options, if `file` uses them without importing it.
+    ///
+    /// Clients look for tags in the descriptor, and would not encrypt a field whose tags appear only in the
+    /// text.
     fn with_meta_import(&self, file: &File) -> Option<Self> {
         let has_import = file.imports.iter().any(|(_, path)| path == META_FILE);
         let uses_options = |text: String| text.contains("(confluent.") || text.contains("(.confluent.");
@@ -148,7 +152,8 @@ impl Protobuf {
         };
         loader.add(&file, Origin::Own, validation, 0)?;
         let Loader { mut pool, references, .. } = loader;
-        // A file of nothing but a public import stands for that file: so one message gets several subjects.
+        // A file that has no messages and a single public import stands for the imported file. This lets one
+        // message have several subjects.
         if let ([], [(Import::Public, path)]) = (&pool.outermost[..], &file.imports[..])
             && let Some((imported, scope)) = references.get(path)
         {
@@ -187,7 +192,8 @@ impl Loader<'_> {
                 None if self.texts.contains_key(path.as_str()) || is_builtin(path) => {
                     self.import(path, depth).map_err(|fault| fault.in_reference(path))?;
                 }
-                // An import that is there only for options need not be registered. A type from it is reported below.
+                // An import that is used only for options does not have to be registered. If a type from it
+                // is used, the linker reports that.
                 None => missing = missing.or(Some(path)),
             }
         }
@@ -205,7 +211,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Boxed, since it stays on the stack while its imports are read.
+    /// Loads an imported file. It is boxed because it stays on the stack while its own imports are loaded.
     fn find(&self, path: &str) -> Result<(Box<File>, Origin), Fault> {
         Ok(match self.texts.get(path).filter(|_| !is_well_known(path)) {
             Some(text) => (Box::new(read(text)?), Origin::Reference),
@@ -218,7 +224,10 @@ fn read(text: &str) -> Result<File, Fault> {
     as_descriptor(text).map_or_else(|| parse(text), |bytes| from_descriptor(&bytes, &STANDARD_OPTIONS))
 }
 
-/// Every statement has a character that base64 lacks; a lone word is more likely a mistaken text.
+/// Returns the decoded bytes if `text` is a base64 descriptor.
+///
+/// Every `.proto` statement contains a character that is not in the base64 alphabet. A single word may be
+/// valid base64, but is more likely an invalid `.proto` text, so the first byte is checked too.
 fn as_descriptor(text: &str) -> Option<Vec<u8>> {
     let bytes = BASE64_STANDARD_NO_PAD.decode(text.trim().trim_end_matches('=')).ok()?;
     // The tags of the name, the package, an import, a message and an enum.

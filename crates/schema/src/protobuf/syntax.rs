@@ -1,12 +1,13 @@
-//! A `.proto` file as it is written, without comments and with no name resolved.
+//! The syntax tree of a `.proto` file, without comments and with names unresolved.
 
-/// Levels of messages, of the values of options, and parts of a name; protoc allows messages as many.
+/// The maximum nesting depth of messages and option values, and the maximum number of parts in a name. protoc
+/// has the same limit for messages.
 pub(super) const SYNTAX_DEPTH_MAX: usize = 32;
-/// A tag has 29 bits for it.
+/// The largest field number. A tag has 29 bits for it.
 pub(super) const FIELD_NUMBER_MAX: i32 = (1 << 29) - 1;
-/// With the numbers by which descriptors name them.
+/// The supported editions, each with its number in descriptors.
 pub(super) const EDITIONS: &[(&str, i32)] = &[("2023", 1000), ("2024", 1001)];
-/// Descriptors count them from one.
+/// The visibility keywords. Descriptors number them from one.
 pub(super) const VISIBILITIES: &[&str] = &["local", "export"];
 
 #[derive(Clone, Default)]
@@ -14,14 +15,14 @@ pub(super) struct File {
     pub(super) syntax: Syntax,
     pub(super) package: String,
     pub(super) imports: Vec<(Import, String)>,
-    /// Options, messages, enums and extensions of the file, as a message without name or fields.
+    /// The file's options, messages, enums and extensions, stored as a message without a name or fields.
     pub(super) body: Message,
     pub(super) services: Vec<Service>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Syntax {
-    /// Means proto2.
+    /// The file has no `syntax` statement, which means proto2.
     #[default]
     Unstated,
     Proto2,
@@ -41,14 +42,14 @@ pub(super) enum Import {
 pub(super) struct Message {
     pub(super) name: String,
     pub(super) visibility: Option<&'static str>,
-    /// Written inside its field.
+    /// Whether this is a group, which is declared inside its field.
     pub(super) is_group: bool,
     pub(super) reserved: Vec<Reserved>,
     pub(super) options: Options,
     pub(super) fields: Vec<Field>,
     pub(super) oneofs: Vec<Oneof>,
     pub(super) extension_ranges: Vec<(Vec<Range>, Options)>,
-    /// Records name their message by its position here.
+    /// The nested messages. Records identify their message by its position in this list.
     pub(super) messages: Vec<Message>,
     pub(super) enums: Vec<Enum>,
     pub(super) extends: Vec<Extend>,
@@ -57,17 +58,17 @@ pub(super) struct Message {
 #[derive(Clone, Default)]
 pub(super) struct Field {
     pub(super) label: Option<Label>,
-    /// Of `map<key, type_name>`.
+    /// The key type, if the field is `map<key, type_name>`.
     pub(super) map_key: Option<String>,
     pub(super) type_name: String,
     pub(super) is_group: bool,
     pub(super) name: String,
     pub(super) number: i32,
-    /// With `default` and `json_name`.
+    /// The field's options, including `default` and `json_name`.
     pub(super) options: Options,
 }
 
-/// Numbered as in descriptors.
+/// A field label. The discriminants are the numbers used in descriptors.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Label {
     Optional = 1,
@@ -88,10 +89,10 @@ pub(super) struct Extend {
     pub(super) fields: Vec<Field>,
 }
 
-/// The first number and the last.
+/// An inclusive range: the first and the last number.
 pub(super) type Range = (i32, i32);
 
-/// One statement.
+/// One `reserved` statement.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reserved {
     Numbers(Vec<Range>),
@@ -135,21 +136,21 @@ pub(super) struct Parameter {
     pub(super) type_name: String,
 }
 
-/// Names as in `(an.extension).field`, and values.
+/// Option names, such as `(an.extension).field`, with their values.
 pub(super) type Options = Vec<(String, Constant)>;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Constant {
-    /// A number or a name, with its sign.
+    /// A number or an identifier, including its sign.
     Word(String),
     Text(Vec<u8>),
     List(Vec<Constant>),
-    /// Extensions are named as in `[an.extension]`.
+    /// A message literal. Extensions in it are named like `[an.extension]`.
     Message(Options),
 }
 
 impl Message {
-    /// Each with the index of its `oneof`.
+    /// Returns all fields, each with the index of its `oneof`.
     pub(super) fn all_fields(&self) -> impl Iterator<Item = (&Field, Option<usize>)> {
         let oneofs = self.oneofs.iter().enumerate();
         let in_oneofs =
@@ -157,7 +158,7 @@ impl Message {
         self.fields.iter().map(|field| (field, None)).chain(in_oneofs)
     }
 
-    /// The key and the value, if this is the entry of a map written out.
+    /// Returns the key and value fields, if this is an explicit map entry message.
     pub(super) fn as_map_entry(&self) -> Option<(&Field, &Field)> {
         let [first, second] = &self.fields[..] else { return None };
         let (key, value) = if first.number == 1 { (first, second) } else { (second, first) };
@@ -225,7 +226,7 @@ pub(super) fn is_identifier(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// Without underscores, and with a capital after each.
+/// Removes each underscore and capitalizes the letter after it.
 pub(super) fn camel_case(name: &str) -> String {
     let mut words = name.split('_');
     let mut joined = words.next().unwrap_or_default().to_owned();

@@ -1,12 +1,13 @@
-//! The messages and fields of a Protobuf file that can have tags. Their paths leave out the package.
+//! Finds the messages and fields of a Protobuf file that can have tags. Their paths do not include the
+//! package.
 //!
-//! Tags are the key `tags` of the option `confluent.message_meta` or `confluent.field_meta`.
+//! Tags are stored under the key `tags` of the option `confluent.message_meta` or `confluent.field_meta`.
 
 use super::syntax::{Constant, Message, Options};
 use crate::error::Fault;
 use crate::tags::{Entity, EntityKind, EntityVisitor};
 
-/// Visits the messages inside `outer`, whose own path is `path`.
+/// Visits the messages nested in `outer`, whose own path is `path`.
 pub(super) fn visit_entities(
     outer: &mut Message,
     path: &str,
@@ -39,7 +40,7 @@ pub(super) fn visit_entities(
 fn visit_option(options: &mut Options, names: &[Entity], visitor: &mut EntityVisitor<'_>) {
     let extension =
         if names[0].kind == EntityKind::Record { "confluent.message_meta" } else { "confluent.field_meta" };
-    // The option may be written whole, or one key at a time.
+    // The option may be written as one message literal, or one key at a time.
     let mut members = Options::new();
     let mut others = Options::new();
     for (name, value) in options.iter().cloned() {

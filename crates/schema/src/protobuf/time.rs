@@ -1,9 +1,9 @@
-//! `Timestamp` and `Duration` between seconds with nanoseconds and the strings of their JSON form.
+//! Converts `Timestamp` and `Duration` between seconds with nanoseconds and their JSON strings.
 
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};
 
-/// Civil time, because jiff's timestamps end a day before Protobuf's.
+/// The Unix epoch as a civil time, because jiff's timestamps end one day before Protobuf's.
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 /// The years 1 to 9999.
 const TIMESTAMP_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
@@ -47,7 +47,7 @@ pub(super) fn parse_duration(text: &str) -> Option<(i64, i64)> {
     Some((sign * seconds, sign * nanoseconds))
 }
 
-/// No digits, or three, six or nine.
+/// Formats the fraction of a second with zero, three, six or nine digits.
 fn fraction(nanoseconds: u64) -> Option<String> {
     (nanoseconds < 1_000_000_000)
         .then(|| format!(".{nanoseconds:09}").trim_end_matches("000").trim_end_matches('.').to_owned())

@@ -1,4 +1,5 @@
-//! A file as a `FileDescriptorProto`. The field numbers are those of `builtin/descriptor.txt`.
+//! Converts a syntax tree into a `FileDescriptorProto`. The field numbers are those in
+//! `builtin/descriptor.txt`.
 
 use super::fields::Writer;
 use super::lexer::escape;
@@ -11,7 +12,7 @@ use super::syntax::{
 };
 use std::collections::BTreeSet;
 
-/// A schema has no file name; clients expect this one, and replace it for references.
+/// A schema has no file name. Clients expect this placeholder, and replace it for references.
 const FILE_NAME: &str = "default";
 
 pub(super) fn to_descriptor(file: &File, pool: &Pool) -> Vec<u8> {
@@ -21,7 +22,7 @@ pub(super) fn to_descriptor(file: &File, pool: &Pool) -> Vec<u8> {
     let mut out = Writer::default();
     out.bytes(1, FILE_NAME);
     out.unless_empty(2, &file.package);
-    // Imports for options come last, so they shift no index.
+    // Option imports come last, so they do not shift the index of any other import.
     for (index, (kind, path)) in (0..).zip(&file.imports) {
         out.bytes(if *kind == Import::ForOptions { 15 } else { 3 }, path);
         match kind {
@@ -181,14 +182,16 @@ impl Place<'_> {
     }
 }
 
-/// An optional field of proto3 is alone in a `oneof`, which is named as by protoc where that name is free.
+/// Returns the name of the synthetic `oneof` that holds an optional proto3 field. It is the name that protoc
+/// uses, if that name is free.
 fn own_oneof_name(field: &Field, taken: &mut BTreeSet<String>) -> String {
     let name = format!("_{}", field.name.strip_prefix('_').unwrap_or(&field.name));
     let free = [name.clone(), format!("X{name}")].into_iter().find(|name| taken.insert(name.clone()));
     free.unwrap_or_else(|| format!("X{}{name}", field.number))
 }
 
-/// The ranges of messages end one past their last number, those of enums with it.
+/// Writes reserved ranges and names. The end of a range is exclusive for messages (`end_offset` is 1) and
+/// inclusive for enums (`end_offset` is 0).
 fn reserved(out: &mut Writer, [ranges, names]: [i32; 2], reserved: &[Reserved], past_last: i32) {
     for (first, last) in reserved.iter().flat_map(Reserved::ranges) {
         out.message(ranges, |out| {

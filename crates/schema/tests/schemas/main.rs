@@ -1,6 +1,7 @@
-//! The crate through its public API, in one binary: tables of rules, generated schemas, bad input, and oracles.
+//! Tests of the crate's public API, in one binary: rule tables, generated schemas, invalid input, and
+//! comparisons with reference implementations.
 //!
-//! In schemas and records of these tests `'` stands for `"`.
+//! In the schemas and records of these tests, `'` stands for `"`.
 
 mod avro;
 mod bad_input;
@@ -34,20 +35,21 @@ fn parse(language: SchemaType, text: &str) -> Schema {
     parse_with(language, text, &[]).unwrap_or_else(|error| panic!("{error}: {text:.3000}"))
 }
 
-/// The cells of a table with a row on each line and ` | ` between columns.
+/// Parses a table that has one row on each line and ` | ` between columns.
 fn rows<const COLUMNS: usize>(table: &str) -> impl Iterator<Item = [&str; COLUMNS]> {
     let lines = table.lines().filter(|line| !line.trim().is_empty());
     lines.map(|line| line.split(" | ").map(str::trim).collect::<Vec<_>>().try_into().expect(line))
 }
 
-/// The first rule that is broken, or `fine`.
+/// Returns the first violated rule, or `fine` if there is none.
 fn verdict(reader: &Schema, writer: &Schema, policy: Policy) -> &'static str {
     reader
         .reads(writer, policy)
         .map_or("too complex", |found| found.first().map_or("fine", |first| first.rule))
 }
 
-/// Rows of the old schema, the new one, and how the verdicts begin: backward, then forward.
+/// Checks a table whose rows are the old schema, the new schema, and prefixes of the backward and forward
+/// verdicts.
 fn check_changes(parse: impl Fn(&str) -> Schema, policy: Policy, table: &str) {
     let wrong = rows(table).filter_map(|[old, new, backward, forward]| {
         let found =
@@ -58,7 +60,8 @@ fn check_changes(parse: impl Fn(&str) -> Schema, policy: Policy, table: &str) {
     assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
 }
 
-/// Rows of a text, a part of its error, and `read` or `refused` for a stored schema.
+/// Checks a table whose rows are an invalid schema, a substring of its error, and whether lenient parsing
+/// accepts it (`read` or `refused`).
 fn check_mistakes(language: SchemaType, table: &str) {
     for [text, expected, stored] in rows(table) {
         let error = parse_with(language, text, &[]).expect_err(text).to_string();
@@ -80,7 +83,7 @@ fn from_hex(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn another_language_is_incompatible_and_never_the_same() {
+fn schemas_of_different_languages_are_incompatible_and_not_equivalent() {
     fn shared(schema: Schema) -> impl Send + Sync + std::ops::Deref<Target = Schema> {
         Box::new(schema)
     }
