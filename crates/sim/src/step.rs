@@ -1,98 +1,99 @@
-//! What a world goes through: steps drawn from a seed, each perhaps with a power cut in it.
+//! The steps of a simulation run. They are generated from a seed, and each may include a power cut.
 //!
-//! A step says what to do relative to the log as it is then, so that a case stays
-//! meaningful when others are taken out of it.
+//! A step is defined relative to the state of the log when it runs, so that a case stays meaningful when
+//! other steps are removed from it.
 
 use klamm_log::disk::Draw;
 
-/// One run.
+/// The description of one simulation run.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// What it was drawn from.
+    /// The seed that the case was generated from.
     pub seed: u64,
-    /// True if acknowledged is what was flushed; else what was written, as Kafka does.
+    /// True if records are acknowledged when they are flushed. Otherwise they are acknowledged when written,
+    /// as in Kafka.
     pub is_flushed_mode: bool,
-    /// True if producers write with sequences and transactions; such a run does not move the
-    /// log start, which takes away what producers are known by.
+    /// True if producers write with sequence numbers and transactions. Such a run never advances the log
+    /// start offset, because that would discard producer state.
     pub has_producers: bool,
-    /// True if the log is compacted now and then.
+    /// True if the log is compacted occasionally.
     pub is_compacted: bool,
-    /// What happens.
+    /// The steps to run.
     pub steps: Vec<Planned>,
 }
 
-/// A step, and the power cut that strikes from there on.
+/// A step, and an optional power cut that happens during or after it.
 #[derive(Clone, Copy, Debug)]
 pub struct Planned {
-    /// What is done.
+    /// The step to run.
     pub step: Step,
-    /// When the power goes.
+    /// The power cut that is armed before the step.
     pub cut: Option<PowerCut>,
 }
 
-/// The power goes during a changing call to the disk.
+/// A power cut during a disk operation that modifies data.
 #[derive(Clone, Copy, Debug)]
 pub struct PowerCut {
-    /// So many changing calls pass before.
+    /// The number of modifying operations that complete before the power is cut.
     pub after: u64,
-    /// What the device makes of unsynced bytes and names.
+    /// The seed that determines which unsynced data and directory entries survive.
     pub seed: u64,
-    /// The recovery from it is cut too, behind so many calls.
+    /// If set, the following recovery also loses power, after this many operations.
     pub again_after: Option<u64>,
 }
 
-/// What is done to the log.
+/// An operation on the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Appends so many batches as one group.
+    /// Appends several batches as one group.
     Append {
-        /// How many.
+        /// The number of batches.
         batches: u8,
-        /// What they look like.
+        /// The seed for the batches' contents.
         seed: u64,
     },
     /// Ends a producer's transaction.
     EndTransaction {
-        /// Which of the transactional producers.
+        /// The index of the transactional producer.
         producer: u8,
-        /// With a commit marker.
+        /// True to commit, false to abort.
         is_commit: bool,
     },
-    /// Flushes what was appended.
+    /// Flushes the appended records.
     Flush,
-    /// Copies what was appended to the commit journal.
+    /// Copies the appended records to the commit journal.
     Commit,
-    /// Flushes what was appended, and empties the journal.
+    /// Flushes the appended records and clears the journal.
     WriteBack {
-        /// What is appended meanwhile.
+        /// The seed for the batches that are appended concurrently.
         seed: u64,
     },
-    /// Begins a flush, appends, and lets the flush run then.
+    /// Begins a flush, appends more records, and then runs the flush.
     FlushBesideAppend {
-        /// What the batches look like.
+        /// The seed for the batches' contents.
         seed: u64,
     },
     /// Rolls the active segment.
     Roll,
-    /// Moves the log start to this share (of 255) of the readable log.
+    /// Advances the log start offset to this fraction (out of 255) of the readable log.
     AdvanceStart(u8),
-    /// Lets go what this share (of 255) of the size, or this time, leaves no room for.
+    /// Applies retention with a size or age limit that is given as a fraction (out of 255).
     Retain(u8),
-    /// Compacts what may be, so many milliseconds later.
+    /// Advances the clock and compacts the log.
     Compact {
-        /// Time that passes before, for delete horizons.
+        /// The milliseconds that pass before compaction, so that delete horizons expire.
         ms: u8,
-        /// What happens beside it, and how much of the dirty part it takes.
+        /// The seed for concurrent operations and for how much of the dirty range is cleaned.
         seed: u64,
     },
-    /// Moves the log to another directory while it is written.
+    /// Moves the log to another directory while it is being written.
     Move {
-        /// What happens beside it.
+        /// The seed for concurrent operations.
         seed: u64,
     },
-    /// Cuts the log at this share (of 255), as a follower does in a new epoch.
+    /// Truncates the log at this fraction (out of 255), as a follower does in a new epoch.
     Truncate(u8),
-    /// Drops everything and begins anew behind the end.
+    /// Deletes all records and restarts the log at an offset past its end.
     StartAnew,
     /// Writes the offset checkpoints.
     Checkpoint,
@@ -100,38 +101,39 @@ pub enum Step {
     Snapshot,
     /// Flips a bit of a durable batch on the device.
     Corrupt {
-        /// Which.
+        /// The seed that selects the bit.
         seed: u64,
-        /// Below a recovery point that is written down first, or behind the one that was.
+        /// True to write a checkpoint and corrupt a batch below its recovery point. False to corrupt one
+        /// after the existing recovery point.
         is_below_point: bool,
     },
-    /// Kills the process: the page cache stays.
+    /// Kills the process and restarts it. The page cache survives.
     Kill,
-    /// Stops cleanly and starts again.
+    /// Shuts down cleanly and restarts.
     CleanStop,
-    /// Arms a fault for a coming call.
+    /// Arms a fault for a later disk operation.
     Fault {
-        /// Which.
+        /// The kind of fault.
         kind: FaultKind,
-        /// How many calls of its kind pass before.
+        /// The number of matching operations that succeed first.
         after: u8,
     },
-    /// Leaves so little room on the disk; `u16::MAX` is room without end.
+    /// Limits the free disk space to this many bytes. `u16::MAX` removes the limit.
     Room(u16),
 }
 
-/// What a call to the disk may meet.
+/// A fault that can be injected into a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
-    /// A write that stores only a part.
+    /// A write that stores only part of its data.
     ShortWrite(u16),
-    /// A write that finds the disk full.
+    /// A write that fails because the disk is full.
     Full,
     /// A write that fails.
     Write,
-    /// A flush that fails and loses what it should have kept.
+    /// A flush that fails and loses the data that it should have persisted.
     Sync,
-    /// A cut or an extension that fails.
+    /// A truncation or extension that fails.
     SetLen,
     /// A rename that fails.
     Rename,
@@ -140,7 +142,7 @@ pub enum FaultKind {
 }
 
 impl Step {
-    /// What it is called in counts.
+    /// The step's name in the statistics.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -169,7 +171,7 @@ impl Step {
 }
 
 impl Case {
-    /// The case of a seed.
+    /// Generates the case for a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut draw = Draw::new(seed);
@@ -184,7 +186,7 @@ impl Case {
 
 fn planned(draw: &mut Draw, has_producers: bool, is_compacted: bool) -> Planned {
     let step = step(draw, has_producers, is_compacted);
-    // One cut in four steps; most fall into the step itself, some into a later one.
+    // One step in four has a power cut. Most happen in the step itself, and some in a later one.
     let cut = (draw.below(4) == 0).then(|| {
         let calls_max = if draw.below(4) == 0 { 40 } else { 8 };
         PowerCut {

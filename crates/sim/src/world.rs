@@ -1,12 +1,12 @@
-//! One run: the steps of a case done on the real log and on the model.
+//! One simulation run, which executes the steps of a case on both the real log and the model.
 //!
-//! Around the log stands what a broker does for it: the log directory with its lock, its
-//! checkpoints and its clean-stop marker, a new leader epoch at every start. An error is
-//! fine where the power is gone or a fault was armed; anything else that fails, and any
-//! answer that differs from the model's, ends the run.
+//! The run provides what a broker provides around a log: the log directory with its lock, checkpoints and
+//! clean-shutdown marker, and a new leader epoch at every startup. An error is acceptable if the power was
+//! cut or a fault was armed. Any other error, and any result that differs from the model, fails the run.
 //!
-//! Here is the course of a run; what the steps do to the log is in `appends`, `cuts`,
-//! `compaction`, `corruption`, `journal` and `moving`, how it comes back in `starts`, what is compared in `checks`.
+//! This file has the main loop. The steps are implemented in `appends`, `truncation`, `compaction`,
+//! `corruption`, `journal` and `moving`. Restarts are in `restarts`, and the comparisons with the model are
+//! in `checks`.
 
 mod appends;
 mod checks;
@@ -31,45 +31,45 @@ use crate::history::History;
 use crate::sabotage::Sabotage;
 use crate::step::{Case, FaultKind, Planned, PowerCut, Step};
 
-/// When a run begins; later than every record.
+/// The time at which a run begins, which is later than every record's timestamp.
 const BEGIN_MS: i64 = 1_000;
-/// Timestamps of records lie below this, so that many share one.
+/// Record timestamps are below this value, so that many records share one.
 const TIMESTAMP_MAX: u64 = 200;
 
-/// What a run did.
+/// The statistics of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Power cuts, each with a start behind it.
+    /// The number of power cuts, each followed by a restart.
     pub power_cuts: u64,
-    /// Of these, how many struck a start.
+    /// The number of those power cuts that interrupted a startup.
     pub cut_starts: u64,
-    /// Starts of every kind.
+    /// The number of startups of any kind.
     pub starts: u64,
-    /// Batches acknowledged.
+    /// The number of acknowledged batches.
     pub batches: u64,
-    /// Commits for which a copy in the journal was enough.
+    /// The number of commits that only needed a write to the journal.
     pub journaled: u64,
-    /// Faults that were armed.
+    /// The number of faults that were armed.
     pub faults: u64,
-    /// How many power cuts struck each kind of step, by [`Step::name`].
+    /// The number of power cuts during each kind of step, by [`Step::name`].
     pub struck: BTreeMap<&'static str, u64>,
-    /// Which step of the first case the first power cut struck.
+    /// The index of the step that the first power cut of the first case interrupted.
     pub first_struck: Option<usize>,
 }
 
-/// What the log did that it must not do.
+/// An incorrect behaviour of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// During which step of the case.
+    /// The index of the step in which it happened.
     pub step: usize,
-    /// What.
+    /// A description of the violation.
     pub message: String,
 }
 
 /// Runs a case.
 ///
 /// # Errors
-/// The first thing that is not as the model says.
+/// Returns the first behaviour that differs from the model.
 pub fn run(case: &Case, sabotage: Sabotage) -> Result<Stats, Violation> {
     World::new(case, sabotage).run(case, &mut |_, _| {})
 }
@@ -89,12 +89,12 @@ pub(crate) struct World {
     now: WallMs,
     history: History,
     epoch: i32,
-    /// The highest log start ever asked for.
+    /// The highest log start offset that was ever requested.
     log_start_asked: i64,
     damage: Damage,
-    /// A cut of the log failed in its middle: only a start tells what is left.
+    /// True if a truncation failed partway, so that only a restart shows what remains.
     is_torn: bool,
-    /// A fault was armed, or the disk is small, since the last start.
+    /// True if a fault was armed or the disk space was limited since the last startup.
     is_troubled: bool,
     stats: Stats,
 }
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// `tell` hears after each step how it ended.
+    /// Runs the case. `report` is called after each step with a description of its outcome.
     pub(crate) fn run(
         mut self,
         case: &Case,
@@ -151,7 +151,7 @@ impl World {
             let outcome = self.do_step(planned);
             let is_off = self.disk.is_off();
             let told = match &outcome {
-                _ if is_off => "the power went".to_owned(),
+                _ if is_off => "power was cut".to_owned(),
                 Ok(()) => format!("log {}", self.describe()),
                 Err(error) => format!("failed: {error}"),
             };
@@ -160,7 +160,7 @@ impl World {
                 _ if is_off => {
                     *self.stats.struck.entry(planned.step.name()).or_default() += 1;
                     self.stats.first_struck.get_or_insert(index);
-                    let cut = cut.take().expect("the power goes only where a cut was planned");
+                    let cut = cut.take().expect("the power is cut only when a cut was planned");
                     let started = self.restart_after_power_cut(cut);
                     tell(&self.disk, format!("power cut, start -> log {}", self.describe()));
                     started.map_err(violation)?;
@@ -173,7 +173,7 @@ impl World {
                         self.disk.set_capacity_bytes(None);
                         match self.restart(Start::Kill) {
                             Err(_) if self.disk.is_off() => {
-                                let cut = cut.take().expect("the power goes only where a cut was planned");
+                                let cut = cut.take().expect("the power is cut only when a cut was planned");
                                 self.restart_after_power_cut(cut).map_err(violation)?;
                             }
                             other => other.map_err(violation)?,
@@ -187,7 +187,7 @@ impl World {
         let violation = |message| Violation { step: case.steps.len(), message };
         self.disk.clear_faults();
         if let Some(cut) = cut {
-            // One that lay behind the last step strikes now.
+            // A power cut that was scheduled past the last step happens now.
             self.disk.cut_power_after(0);
             let _ = self.checkpoint();
             self.restart_after_power_cut(cut).map_err(violation)?;
@@ -223,7 +223,7 @@ impl World {
                 let job = self.log().begin_flush().map_err(text)?;
                 let appended = self.append(2, seed);
                 job.run().map_err(text)?;
-                // What was tried behind the flush's target is not covered by it.
+                // The flush does not cover a failed append that came after its target offset.
                 appended?;
                 self.flushed()
             }
@@ -256,7 +256,7 @@ impl World {
     }
 
     fn log(&mut self) -> &mut Log {
-        self.log.as_mut().expect("a step begins with a log")
+        self.log.as_mut().expect("the log is open at the start of a step")
     }
 
     fn arm(&mut self, kind: FaultKind, after: u8) {
@@ -277,7 +277,7 @@ impl World {
 }
 
 impl Stats {
-    /// Adds another run's.
+    /// Adds the statistics of another run.
     pub fn add(&mut self, other: Self) {
         self.power_cuts += other.power_cuts;
         self.cut_starts += other.cut_starts;

@@ -1,8 +1,8 @@
-//! No mutation of a log has an I/O step at which a power cut takes what was acknowledged.
+//! Tests that a power cut at any I/O step of any log mutation loses no acknowledged data.
 
 use klamm_sim::every_step::{Mutation, Thoroughness, cut_at_every_step};
 
-/// `cargo run --release -p klamm-sim -- --every-step 20` tries more.
+/// For a more thorough check, run `cargo run --release -p klamm-sim -- --every-step 20`.
 const THOROUGHNESS: Thoroughness = Thoroughness { draws: 3, start_stride: 5 };
 
 fn check(mutation: Mutation, steps_min: u64) {
@@ -12,86 +12,86 @@ fn check(mutation: Mutation, steps_min: u64) {
 }
 
 #[test]
-fn an_append_with_a_roll() {
+fn append_with_roll_is_crash_safe() {
     check(Mutation::AppendAndRoll, 4);
 }
 
 #[test]
-fn the_end_of_a_transaction() {
+fn ending_a_transaction_is_crash_safe() {
     check(Mutation::EndOfTransaction, 2);
 }
 
 #[test]
-fn a_flush() {
+fn flush_is_crash_safe() {
     check(Mutation::Flush, 2);
 }
 
 #[test]
-fn a_commit() {
+fn commit_is_crash_safe() {
     check(Mutation::Commit, 4);
 }
 
 #[test]
-fn a_roll() {
+fn roll_is_crash_safe() {
     check(Mutation::Roll, 4);
 }
 
 #[test]
-fn a_truncation() {
+fn truncation_is_crash_safe() {
     check(Mutation::Truncation, 10);
 }
 
 #[test]
-fn a_log_that_begins_anew() {
+fn reset_is_crash_safe() {
     check(Mutation::StartAnew, 10);
 }
 
 #[test]
-fn deleted_records() {
+fn delete_records_is_crash_safe() {
     check(Mutation::DeleteRecords, 10);
 }
 
 #[test]
-fn retention() {
+fn retention_is_crash_safe() {
     check(Mutation::Retention, 10);
 }
 
 #[test]
-fn a_checkpoint() {
+fn checkpoint_is_crash_safe() {
     check(Mutation::Checkpoint, 10);
 }
 
 #[test]
-fn a_snapshot() {
+fn producer_snapshot_is_crash_safe() {
     check(Mutation::Snapshot, 4);
 }
 
 #[test]
-fn a_clean_stop() {
+fn clean_shutdown_is_crash_safe() {
     check(Mutation::CleanStop, 10);
 }
 
 #[test]
-fn a_compaction() {
+fn compaction_is_crash_safe() {
     check(Mutation::Compaction, 20);
 }
 
 #[test]
-fn a_second_compaction() {
+fn second_compaction_is_crash_safe() {
     check(Mutation::SecondCompaction, 20);
 }
 
 #[test]
-fn a_move() {
+fn move_is_crash_safe() {
     check(Mutation::Move, 20);
 }
 
 #[test]
-fn a_log_with_quarantined_batches() {
+fn log_with_quarantined_batches_is_crash_safe() {
     check(Mutation::Quarantine, 20);
 }
 
 #[test]
-fn a_start_that_sets_a_tail_aside() {
+fn saving_a_corrupt_tail_is_crash_safe() {
     check(Mutation::SettingAside, 10);
 }

@@ -1,15 +1,21 @@
-//! A flipped bit never reaches a reader as data.
+//! Tests that a flipped bit is never served to a reader as data.
 
 use klamm_sim::flips::flip;
 
-/// In two logs, side by side.
+/// The number of flips in each of the two logs, which are tested in parallel.
 const FLIPS_PER_LOG: u64 = 50_000;
 
 fn check(seed: u64) {
     let flips = flip(seed, FLIPS_PER_LOG).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
     assert_eq!(flips.count, FLIPS_PER_LOG);
-    assert!(flips.noticed > FLIPS_PER_LOG / 2, "most bits are records' or their headers': {flips:?}");
-    assert!(flips.mistaken_headers < FLIPS_PER_LOG / 200, "rare, and only in what no CRC covers: {flips:?}");
+    assert!(
+        flips.noticed > FLIPS_PER_LOG / 2,
+        "most bits are in records or batch headers, so most flips are detected: {flips:?}"
+    );
+    assert!(
+        flips.mistaken_headers < FLIPS_PER_LOG / 200,
+        "undetected flips are rare and only affect fields outside the CRC: {flips:?}"
+    );
 }
 
 #[test]

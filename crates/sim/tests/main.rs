@@ -1,6 +1,7 @@
-//! The seeded worlds of faults, as many as an ordinary test run has time for.
+//! Seeded fault simulations, limited to what fits into an ordinary test run.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this folder are modules of one test executable, so that it is linked once and its tests run
+//! in parallel.
 
 mod every_step;
 mod flips;

@@ -1,25 +1,25 @@
-//! What was acknowledged survives every simulated power cut, and broken promises are noticed.
+//! Tests that acknowledged data survives every simulated power cut, and that sabotaged disks are detected.
 
 use klamm_sim::{Case, Sabotage, Stats, minimise, run, transcript};
 
-/// Enough for more than 10,000 power cuts.
+/// Enough seeds for more than 10,000 power cuts.
 const SEEDS: u64 = 2_400;
-/// Within so many seeds every sabotage must be noticed.
+/// Every sabotage must be detected within this many seeds.
 const SABOTAGE_SEEDS: u64 = 300;
 
-/// `None` if the run ends in a violation or a panic.
+/// Returns `None` if the run ends in a violation or a panic.
 fn stats_of(case: &Case, sabotage: Sabotage) -> Option<Stats> {
     std::panic::catch_unwind(|| run(case, sabotage)).ok()?.ok()
 }
 
 #[test]
-fn what_was_acknowledged_survives_ten_thousand_power_cuts() {
+fn acknowledged_data_survives_ten_thousand_power_cuts() {
     let mut total = Stats::default();
     for seed in 0..SEEDS {
         let case = Case::draw(seed);
         let Some(stats) = stats_of(&case, Sabotage::None) else {
             let small = minimise(&case, Sabotage::None);
-            panic!("seed {seed} fails; its smallest form:\n{}", transcript(&small, Sabotage::None));
+            panic!("seed {seed} fails; minimised case:\n{}", transcript(&small, Sabotage::None));
         };
         total.add(stats);
     }
@@ -28,7 +28,7 @@ fn what_was_acknowledged_survives_ten_thousand_power_cuts() {
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn the_same_seed_gives_the_same_run() {
     for seed in 0..20 {
         let case = Case::draw(seed);
         assert_eq!(transcript(&case, Sabotage::None), transcript(&Case::draw(seed), Sabotage::None));
@@ -37,10 +37,10 @@ fn one_seed_is_one_run() {
 }
 
 #[test]
-fn every_sabotage_is_noticed_and_told_in_few_steps() {
+fn every_sabotage_is_detected_and_minimised_to_a_few_steps() {
     for sabotage in Sabotage::ALL {
         let found = (0..SABOTAGE_SEEDS).map(Case::draw).find(|case| stats_of(case, sabotage).is_none());
-        let case = found.unwrap_or_else(|| panic!("{sabotage:?} goes unnoticed"));
+        let case = found.unwrap_or_else(|| panic!("{sabotage:?} was not detected"));
         let small = minimise(&case, sabotage);
         assert!(small.steps.len() <= 12, "{sabotage:?}: {}", transcript(&small, sabotage));
     }

@@ -1,4 +1,4 @@
-//! Appending: groups of batches, batches that come again, transaction markers.
+//! Append steps: groups of batches, retried batches and transaction markers.
 
 use klamm_log::disk::Draw;
 use klamm_log::{AppendContext, AppendOrigin, TransactionClaim, trusted_batch};
@@ -8,9 +8,9 @@ use klamm_protocol::records::{BatchBuilder, ValidatedBatch};
 use super::{Outcome, TIMESTAMP_MAX, World, text};
 use crate::history::{Batch, Contents};
 
-/// The first id of the producers that write transactions.
+/// The lowest id of the transactional producers.
 const TRANSACTIONAL: i64 = 11;
-/// Few, so that most values are soon superseded.
+/// The number of distinct keys. It is small, so that most values are soon superseded.
 const KEYS: u64 = 6;
 
 impl World {
@@ -53,13 +53,13 @@ impl World {
             let key = [b'a' + draw.below(KEYS) as u8];
             builder.push(draw.below(TIMESTAMP_MAX) as i64, Some(&key), value, &[]);
         }
-        trusted_batch(builder.build()).expect("a batch of our own")
+        trusted_batch(builder.build()).expect("the simulator builds valid batches")
     }
 
-    /// One of a producer's last batches comes again and must be known.
+    /// Resends one of a producer's last batches, which the log must recognise as a duplicate.
     fn append_again(&mut self, draw: &mut Draw) -> Outcome {
         let producers = self.history.live.producers();
-        // Of older ones only those that compaction has left are known after a start.
+        // After a restart, a compacted log knows only those older batches that compaction kept.
         let count = if self.config.is_compacted { 1 } else { 5 };
         let known: Vec<_> = producers.values().flat_map(|(_, last)| last.iter().rev().take(count)).collect();
         if known.is_empty() {
@@ -67,14 +67,14 @@ impl World {
         }
         let (_, _, base) = *known[draw.below(known.len() as u64) as usize];
         let original = self.history.live.batches.iter().find(|batch| batch.base() == base);
-        let bytes = original.expect("the producers come from the batches").bytes.clone();
+        let bytes = original.expect("the producer state is derived from the batches").bytes.clone();
         let again = trusted_batch(bytes.into()).map_err(text)?;
         let context = self.context(AppendOrigin::Client);
         let plan = self.log().plan(&context, &[again]);
         match self.log().write(plan).remove(0) {
             Ok(placed) if placed.is_duplicate && placed.base_offset.0 == base => Ok(()),
-            Ok(placed) => Err(format!("the batch at {base} came again and was appended: {placed:?}")),
-            Err(error) => Err(format!("the batch at {base} came again and was refused: {error}")),
+            Ok(placed) => Err(format!("the duplicate of the batch at {base} was appended: {placed:?}")),
+            Err(error) => Err(format!("the duplicate of the batch at {base} was rejected: {error}")),
         }
     }
 
@@ -95,14 +95,15 @@ impl World {
         for batch in group {
             let header = &batch.header;
             if header.attributes.is_transactional() && !header.attributes.is_control() {
-                let (id, epoch) = (header.producer_id, header.producer_epoch);
+                let id = header.producer_id;
+                let epoch = header.producer_epoch;
                 let claim = TransactionClaim {
                     producer_id: id,
                     producer_epoch: epoch,
                     base_sequence: header.base_sequence,
                     bumps_epoch: false,
                 };
-                // A coordinator that knows every transaction.
+                // Act as a coordinator that confirms every transaction.
                 if let Some(ticket) = self.log().begin_verification(&claim, context.now).map_err(text)? {
                     self.log().confirm_verification(id, epoch, ticket);
                 }
@@ -118,10 +119,10 @@ impl World {
             at = placed.next();
             match result {
                 Ok(_) if failure.is_some() => {
-                    return Err("a batch behind a failed one was appended".to_owned());
+                    return Err("a batch was appended after a failed one".to_owned());
                 }
                 Ok(answer) if answer.is_duplicate || answer.base_offset.0 != placed.base() => {
-                    return Err(format!("a batch for {} was answered with {answer:?}", placed.base()));
+                    return Err(format!("appending a batch at offset {} returned {answer:?}", placed.base()));
                 }
                 Ok(_) => {
                     self.stats.batches += 1;

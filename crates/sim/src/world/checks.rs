@@ -1,4 +1,4 @@
-//! Comparing what the log answers with the model.
+//! Compares the log's behaviour with the model.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +10,24 @@ use crate::compacted::{self, Missing};
 use crate::history::{Batch, Contents, Producer};
 
 impl World {
-    /// What the log calls durable is promised from now on.
+    /// Checks the log's offsets against the model, and records its flushed offset as guaranteed to survive.
     pub(super) fn note_promise(&mut self) -> Outcome {
         let Some(log) = &self.log else { return Ok(()) };
         let limits = log.view().limits();
-        let (end, start) = (limits.end.offset.0, limits.log_start.0);
+        let end = limits.end.offset.0;
+        let start = limits.log_start.0;
         let live = &self.history.live;
         if (end, start) != (live.end, live.log_start) {
-            return Err(format!("the log is {start}..{end}, the model {}..{}", live.log_start, live.end));
+            return Err(format!(
+                "the log covers {start}..{end}, but the model covers {}..{}",
+                live.log_start, live.end
+            ));
         }
         self.history.durable_end = limits.flushed.offset.0;
         Ok(())
     }
 
-    /// Everything that the log answers is as the model says.
+    /// Checks that every query of the log agrees with the model.
     pub(super) fn check(&self) -> Outcome {
         let log = self.log.as_ref().expect("there is a log to check");
         let live = &self.history.live;
@@ -31,15 +35,15 @@ impl World {
         let readable: Vec<&Batch> = live.readable().collect();
         let missing = Missing { below: self.history.cleaned_to, from: i64::MAX };
         compacted::fits(&found.batches, &readable, missing)
-            .map_err(|reason| format!("reads give {found:?} instead of {live:?}: {reason}"))?;
+            .map_err(|reason| format!("reads return {found:?} instead of {live:?}: {reason}"))?;
         let view = log.view();
         let end = view.limits().end;
         for batch in live.readable() {
             let epoch = view.epoch_for_offset(Offset(batch.base().max(live.log_start)));
-            // Forgotten for records that were deleted and came back is fine, wrong is not.
+            // The epoch may be unknown for deleted records that reappeared, but it must never be wrong.
             let is_forgotten = epoch.is_none() && batch.base() < self.log_start_asked;
             if epoch != Some(batch.header.leader_epoch) && !is_forgotten {
-                return Err(format!("the epoch checkpoint gives {epoch:?} for {batch:?}"));
+                return Err(format!("the leader epoch checkpoint has {epoch:?} for {batch:?}"));
             }
         }
         self.check_set_aside()?;
@@ -49,26 +53,29 @@ impl World {
         }
         for asked in [0, 1, 77, 120, TIMESTAMP_MAX as i64 - 1, TIMESTAMP_MAX as i64] {
             let answer = view.offset_for_timestamp(asked, end).map_err(text)?;
-            let (answer, expected) =
-                (answer.map(|at| (at.offset.0, at.timestamp)), found.record_for_timestamp(asked));
+            let answer = answer.map(|at| (at.offset.0, at.timestamp));
+            let expected = found.record_for_timestamp(asked);
             if answer != expected {
-                return Err(format!("timestamp {asked} leads to {answer:?} instead of {expected:?}"));
+                return Err(format!(
+                    "looking up timestamp {asked} returned {answer:?} instead of {expected:?}"
+                ));
             }
         }
         self.check_transactions(log, &found)?;
         if self.has_producers { self.check_producers(log) } else { Ok(()) }
     }
 
-    /// Everything readable, batch by batch, and what is refused as it was written; at the end of a compacted
-    /// log there may be nothing.
+    /// Reads the whole log batch by batch, substituting the original batch for a quarantined one. A compacted
+    /// log may have no batches at its end.
     pub(super) fn read(&self, log: &Log) -> Result<Contents, String> {
         let view = log.view();
         let limits = view.limits();
-        let (log_start, end) = (limits.log_start.0, limits.end.offset.0);
+        let log_start = limits.log_start.0;
+        let end = limits.end.offset.0;
         let mut contents = Contents { batches: Vec::new(), log_start, end };
         let mut from = log_start;
         while from < end {
-            // Who looks at all of it needs more time, and reads what the device has.
+            // A verified read is slower and reads from the device, so use it only if the log is damaged.
             let region = match self.damage.is_none() {
                 true => view.read(Offset(from), limits.end, 1, true),
                 false => view.read_checked(Offset(from), limits.end, 1, true, &mut Vec::new()),
@@ -81,7 +88,7 @@ impl World {
                 Err(error) => return Err(error.to_string()),
             };
             if batch.next() <= from {
-                return Err(format!("a read from {from} gives {batch:?}"));
+                return Err(format!("a read from {from} returned {batch:?}"));
             }
             from = batch.next();
             contents.batches.push(batch);
@@ -90,7 +97,8 @@ impl World {
     }
 
     fn check_producers(&self, log: &Log) -> Outcome {
-        // Compaction keeps a producer's last batch; of those before it a start knows what is left.
+        // Compaction keeps a producer's last batch. After a restart, earlier ones are known only if they were
+        // kept.
         let count = if self.config.is_compacted { 1 } else { usize::MAX };
         let known = log.producers().iter().filter(|(_, entry)| !entry.batches().is_empty());
         let known: BTreeMap<i64, Producer> = known
@@ -104,12 +112,12 @@ impl World {
         let expected: BTreeMap<i64, Producer> =
             expected.into_iter().map(|(id, producer)| (id, last_of(producer, count))).collect();
         if expected != known {
-            return Err(format!("producers are {known:?} instead of {expected:?}"));
+            return Err(format!("the producer state is {known:?} instead of {expected:?}"));
         }
         Ok(())
     }
 
-    /// What a reader of committed records sees.
+    /// Checks what a `read_committed` consumer sees.
     fn check_transactions(&self, log: &Log, found: &Contents) -> Outcome {
         let live = &self.history.live;
         let view = log.view();
@@ -121,9 +129,9 @@ impl World {
         let mut listed: Vec<_> =
             listed.iter().map(|one| (one.producer_id.0, one.first_offset.0, one.last_offset.0)).collect();
         listed.sort_unstable_by_key(|one| one.2);
-        // Of what compaction has taken nothing needs to be listed.
+        // Aborted transactions that compaction has removed need not be listed.
         if !self.config.is_compacted && listed != live.aborted() {
-            return Err(format!("aborted are {listed:?} instead of {:?}", live.aborted()));
+            return Err(format!("the aborted transactions are {listed:?} instead of {:?}", live.aborted()));
         }
         let stable = live.first_unstable().unwrap_or(live.end);
         if limits.high_watermark == limits.end && limits.last_stable.offset.0 != stable {

@@ -1,4 +1,4 @@
-//! Compacting the log as a cleaner thread does, with what may happen beside it.
+//! Compacts the log as a cleaner thread does, with concurrent operations in between.
 
 use klamm_log::cleaner::{CleanSettings, CleanableRange, Lags, Step};
 use klamm_log::directory::OffsetCheckpoint;
@@ -8,19 +8,19 @@ use klamm_protocol::time::WallMs;
 
 use super::{Outcome, World, text};
 
-/// `delete.retention.ms`: tombstones and markers outlive a few cleanings.
+/// The `delete.retention.ms` setting, chosen so that tombstones and markers survive a few cleanings.
 const DELETE_RETENTION_MS: i64 = 300;
 
 impl World {
     pub(super) fn compact(&mut self, ms: u8, seed: u64) -> Outcome {
         let mut draw = Draw::new(seed);
         self.now = WallMs(self.now.0 + i64::from(ms));
-        // As if never cleaned before, now and then: what was clean is gone through again.
+        // Occasionally ignore the checkpoint, so that the clean part is cleaned again.
         let checkpoint = if draw.below(4) == 0 { None } else { self.cleaned_up_to()? };
         let lags = Lags { min_ms: 0, max_ms: i64::MAX, now: self.now };
         let range = CleanableRange::of(&self.log().view(), checkpoint, &lags).map_err(text)?;
         let settings = CleanSettings {
-            // A map that is full now and then: a part of the dirty segments is cleaned.
+            // Occasionally the map fills up, so that only some of the dirty segments are cleaned.
             map_bytes: if draw.below(4) == 0 { 1 } else { 1 << 20 },
             load_factor: if draw.below(2) == 0 { 0.25 } else { 0.9 },
             buffer_bytes: 512,
@@ -31,7 +31,7 @@ impl World {
         let high_watermark = self.log().view().limits().high_watermark.offset.0;
         let mut cleaning = self.log().begin_cleaning(range, settings).map_err(text)?;
         cleaning.step().map_err(text)?;
-        // It takes away only what is durable.
+        // The cleaner removes only durable data.
         self.note_promise()?;
         self.history.cleaned(range.first_uncleanable.0, high_watermark);
         let done = loop {
@@ -46,7 +46,7 @@ impl World {
                     }
                 }
                 Step::Swap(group) => match self.log().replace_segments(&group) {
-                    // Who removes them later dies before that, now and then.
+                    // Occasionally skip removing the replaced segments, as if the process had died first.
                     Ok(Some(replaced)) if draw.below(4) > 0 => {
                         if let Err(error) = replaced.remove() {
                             self.log = None;
@@ -66,7 +66,7 @@ impl World {
                 self.directory().write_cleaner_offsets(&cleaned).map_err(text)
             }
             Err(error) => {
-                // What it leaves behind goes at the next start, if it does not go now.
+                // If this fails to remove the leftovers, the next startup removes them.
                 let _ = cleaning.abandon();
                 Err(error)
             }
@@ -78,7 +78,7 @@ impl World {
         Ok(cleaned.get(&("t".to_owned(), PartitionIndex(0))).copied())
     }
 
-    /// What may happen to a log between two pieces of a longer work on it.
+    /// Runs a random concurrent operation between two steps of a long-running one.
     pub(super) fn disturb(&mut self, draw: &mut Draw) -> Outcome {
         match draw.below(24) {
             0 => self.append(1 + draw.below(3) as u8, draw.next_u64()),

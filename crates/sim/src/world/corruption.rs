@@ -1,8 +1,8 @@
-//! A bit that flips on the device, in bytes that a CRC covers.
+//! Flips a bit on the device, in bytes that a CRC covers.
 //!
-//! Below the recovery point that was written down the batch is refused from then on, its bytes stay
-//! where they are, and everything around it is served. Behind that point the next start cuts the
-//! log there, and all that was durable behind lies in a file beside it for good.
+//! If the batch is below the checkpointed recovery point, reads of it are rejected from then on, its bytes
+//! stay in place, and all other batches are served. If it is after the recovery point, the next startup
+//! truncates the log there and permanently saves all durable data from that point on in a separate file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,20 +14,20 @@ use klamm_protocol::ids::{Offset, PartitionIndex};
 use super::{Outcome, World, text};
 use crate::history::Batch;
 
-/// Where the bytes begin that a batch's CRC covers.
+/// The position in a batch at which the bytes covered by its CRC begin.
 const CRC_START: u64 = 21;
-/// More than a log's file ever has.
+/// An upper bound on the size of any file in the log.
 const FILE_BYTES_MAX: u64 = 1 << 24;
 
-/// What was damaged.
+/// The corruption that has been injected.
 #[derive(Default)]
 pub(super) struct Damage {
-    /// Batches that a reader may be refused, as they were written, by their base offset; and as
-    /// they are.
+    /// The batches whose reads may be rejected, by base offset, each with its original and its corrupted
+    /// form.
     refused: BTreeMap<i64, (Batch, Vec<u8>)>,
-    /// Where the next start must cut the log.
+    /// The offset at which the next startup must truncate the log.
     pub(super) cuts_at: Option<i64>,
-    /// Batches that were cut with it, as they are.
+    /// The on-disk bytes of the batches that this truncation removes.
     set_aside: Vec<Vec<u8>>,
 }
 
@@ -38,7 +38,7 @@ impl Damage {
 }
 
 impl World {
-    /// Damages a batch below the recovery point, or one behind it with others behind itself.
+    /// Corrupts either a batch below the recovery point, or one after it that is followed by other batches.
     pub(super) fn corrupt(&mut self, seed: u64, is_below_point: bool) -> Outcome {
         if is_below_point {
             self.checkpoint()?;
@@ -67,7 +67,7 @@ impl World {
         let durable_behind: Vec<Vec<u8>> = durable_behind.map(|other| other.bytes.clone()).collect();
         let view = self.log().view();
         let region = view.read(Offset(batch.base()), view.limits().end, 1, true).map_err(text)?;
-        let region = region.ok_or("nothing to damage")?;
+        let region = region.ok_or("the batch to corrupt cannot be read")?;
         self.disk
             .tamper(region.file.path(), |bytes| bytes[(region.position + at) as usize] ^= bit)
             .map_err(text)?;
@@ -80,9 +80,10 @@ impl World {
         Ok(())
     }
 
-    /// The batch in a range that a reader was refused, as it was written.
+    /// Returns the original batch for a quarantined range, after checking that its corrupted bytes are still
+    /// there.
     pub(super) fn refused(&self, path: &Path, range: &Quarantined) -> Result<Batch, String> {
-        let unknown = || format!("{range:?} is refused");
+        let unknown = || format!("{range:?} is unexpectedly quarantined");
         let (batch, damaged) = self.damage.refused.get(&range.offset.0).ok_or_else(unknown)?;
         if batch.next() != range.end_offset.0 {
             return Err(unknown());
@@ -90,11 +91,11 @@ impl World {
         let bytes = self.disk.read_file(path, FILE_BYTES_MAX).map_err(text)?;
         match bytes.get(range.position as usize..range.end_position as usize) {
             Some(there) if there == damaged => Ok(batch.clone()),
-            _ => Err(format!("the bytes of {range:?} are not there any more")),
+            _ => Err(format!("the bytes of {range:?} are no longer on disk")),
         }
     }
 
-    /// What starts have set aside is there.
+    /// Checks that the batches that recovery set aside still exist.
     pub(super) fn check_set_aside(&self) -> Outcome {
         if self.damage.set_aside.is_empty() || self.damage.cuts_at.is_some() {
             return Ok(());
@@ -108,12 +109,12 @@ impl World {
         let there: BTreeSet<&[u8]> = files.iter().flat_map(|file| batches_in(file)).collect();
         match self.damage.set_aside.iter().position(|bytes| !there.contains(&bytes[..])) {
             None => Ok(()),
-            Some(lost) => Err(format!("batch {lost} of those that were set aside is gone")),
+            Some(lost) => Err(format!("batch {lost} of those that were set aside is missing")),
         }
     }
 }
 
-/// A file's batches, by their lengths.
+/// Splits a file into batches by their length fields.
 fn batches_in(file: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = file;
     std::iter::from_fn(move || {

@@ -1,4 +1,4 @@
-//! Taking something away from the log: its head, its tail, or all of it.
+//! Steps that remove the log's head, its tail or all of it.
 
 use klamm_log::{Removal, RetentionLimits};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
@@ -14,7 +14,7 @@ impl World {
         self.history.live.log_start = to;
         self.log_start_asked = to.max(self.log_start_asked);
         let removal = self.log().advance_log_start(Offset(to)).map_err(text)?;
-        // As retention does it, with the checkpoint first, or as one who does not wait for it.
+        // Either checkpoint first, as retention does, or proceed without waiting for the checkpoint.
         let is_start_durable = share.is_multiple_of(2);
         if is_start_durable {
             self.checkpoint()?;
@@ -22,7 +22,7 @@ impl World {
         if share % 8 == 7 { Ok(()) } else { self.remove(removal, is_start_durable) }
     }
 
-    /// By size for an even share, by age for an odd one.
+    /// Applies retention by size if `share` is even, and by age if it is odd.
     pub(super) fn retain(&mut self, share: u8) -> Outcome {
         let part = |whole: u64| whole * u64::from(share) / 255;
         let limits = if share.is_multiple_of(2) {
@@ -44,17 +44,17 @@ impl World {
 
     fn remove(&mut self, removal: Removal, is_start_durable: bool) -> Outcome {
         let removed = removal.mark(is_start_durable).and_then(|()| removal.unlink());
-        // A disk that fails here takes its directory offline.
+        // A disk failure here takes the directory offline.
         removed.inspect_err(|_| self.log = None).map_err(text)
     }
 
     pub(super) fn truncate(&mut self, share: u8) -> Outcome {
         let live = &self.history.live;
         let to = live.log_start + (live.end - live.log_start) * i64::from(share) / 255;
-        // Into the batch that holds the start, a truncation would take readable records that
-        // a follower's leader still has.
+        // Truncating into the batch that contains the log start offset would remove readable records that the
+        // follower's leader still has.
         let is_inside = live.batches.iter().any(|batch| batch.base() < live.log_start && batch.next() > to);
-        // What is compacted lies below the watermark, and nothing below that is truncated.
+        // Compacted data is below the high watermark, and the log is never truncated below that.
         let is_below = to <= live.log_start
             || to <= self.history.cleaned_to
             || after_truncation(live, to) < self.history.cleaned_watermark;
@@ -62,7 +62,7 @@ impl World {
             return Ok(());
         }
         self.empty_journal()?;
-        // Behind it there will be other bytes, which nobody has flushed.
+        // Lower the recovery point, because new, unflushed data will be written after the truncation point.
         let before = self.history.live.clone();
         let point = self.log().recovery_point().0.min(after_truncation(&before, to));
         self.write_recovery_point(point)?;
@@ -70,7 +70,7 @@ impl World {
         let now = self.now;
         if let Err(error) = self.log().truncate_to(Offset(to), now) {
             if self.log().view().limits().end.offset.0 == before.end {
-                // It failed before it did anything.
+                // The truncation failed before it changed anything.
                 self.history.live = before;
             } else {
                 self.is_torn = true;
@@ -99,7 +99,7 @@ impl World {
     }
 }
 
-/// Where the log ends then.
+/// Returns the log end offset after a truncation to `to`.
 fn after_truncation(live: &Contents, to: i64) -> i64 {
     let mut after = live.clone();
     after.truncate(to);

@@ -1,4 +1,4 @@
-//! The directory's commit journal: what a flusher does with it.
+//! Uses the directory's commit journal as a flusher does.
 
 use klamm_log::{CommitJournal, JournalRound};
 use klamm_protocol::ids::PartitionIndex;
@@ -7,15 +7,15 @@ use super::starts::TOPIC_ID;
 use super::{Outcome, World, text};
 use crate::sabotage::sabotaged;
 
-/// So little that halves are full now and then.
+/// The size of each half of the journal. It is small, so that a half occasionally fills up.
 const HALF_BYTES: u32 = 3_000;
 
 impl World {
-    /// Makes durable what was appended, by a copy where that is enough.
+    /// Makes the appended records durable, through the journal if possible.
     pub(super) fn commit(&mut self) -> Outcome {
         if self.journal.is_none() {
             let disk = sabotaged(&self.disk, self.sabotage);
-            // Without one a commit is a flush.
+            // If the journal cannot be created, a commit falls back to a flush.
             self.journal = CommitJournal::create(&*disk, self.directory().path(), HALF_BYTES).ok();
         }
         let job = self.log().begin_flush().map_err(text)?;
@@ -38,7 +38,7 @@ impl World {
         self.flushed()
     }
 
-    /// Flushes what was appended while more is appended and committed, and empties the journal.
+    /// Flushes the log while more records are appended and committed, and then clears the journal.
     pub(super) fn write_back(&mut self, seed: u64) -> Outcome {
         let full = self.journal.as_ref().map(CommitJournal::turn);
         let job = self.log().begin_flush().map_err(text)?;
@@ -49,7 +49,7 @@ impl World {
         self.empty(full)
     }
 
-    /// Before a log is cut: copies of what goes would bring it back.
+    /// Clears the journal before a truncation, because journaled batches would restore the truncated records.
     pub(super) fn empty_journal(&mut self) -> Outcome {
         if self.journal.is_some() {
             let full = self.journal.as_ref().map(CommitJournal::turn);

@@ -1,8 +1,8 @@
-//! Moving the log to another directory while it is written.
+//! Moves the log to another directory while it is being written.
 //!
-//! What two directories of one partition mean is the broker's business, and its own tests cut
-//! the power there; here the decision falls at once when the copy is finished, which must be
-//! durable and complete by then.
+//! Choosing between two directories of one partition is the broker's job, and its own tests cover power cuts
+//! at that point. Here the copy becomes authoritative as soon as it is finished, so it must be durable and
+//! complete by then.
 
 use std::path::PathBuf;
 
@@ -20,15 +20,17 @@ impl World {
         self.moves += 1;
         let kind = DirectoryKind::Future;
         let name = PartitionDirectory::marked_name("t", PartitionIndex(0), kind, Uuid(self.moves));
-        let (from, to) = (self.log_path(), self.directory().path().join(name));
+        let from = self.log_path();
+        let to = self.directory().path().join(name);
         let disk = self.directory().disk().clone();
         let mut copy = LogCopy::begin(disk, &from, &to, TOPIC_ID).map_err(text)?;
         for _ in 0..draw.below(6) {
             copy.step(&self.log().view(), 1 + draw.below(3_000)).map_err(text)?;
             self.disturb(&mut draw)?;
         }
-        let (view, end) = (self.log().view(), self.history.live.end);
-        self.log.take().expect("a step begins with a log").close().map_err(text)?;
+        let view = self.log().view();
+        let end = self.history.live.end;
+        self.log.take().expect("the log is open at the start of a step").close().map_err(text)?;
         self.history.flushed(end);
         copy.finish(&view).map_err(text)?;
         self.write_checkpoints(end)?;
@@ -37,13 +39,13 @@ impl World {
         self.restart(Start::Kill)
     }
 
-    /// Where the log lies.
+    /// The path of the log's directory.
     pub(super) fn log_path(&self) -> PathBuf {
         let here = || self.directory().partition_path("t", PartitionIndex(0));
         self.moved_to.clone().unwrap_or_else(here)
     }
 
-    /// Copies that were not finished, and what was left behind.
+    /// Removes unfinished copies and the source directories of earlier moves.
     pub(super) fn remove_other_directories(&self) -> Outcome {
         let directory = self.directory();
         let current = self.log_path();

@@ -1,4 +1,4 @@
-//! The log directory around the log, and every way in which the log comes back.
+//! Manages the log directory, and restarts the log after each kind of shutdown.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::step::PowerCut;
 const DIRECTORY: &str = "/disk/logs";
 pub(super) const TOPIC_ID: TopicId = TopicId(Uuid(5000));
 
-/// How the log comes back.
+/// The kind of shutdown that precedes a restart.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
     PowerCut,
@@ -24,7 +24,7 @@ pub(super) enum Start {
 
 impl World {
     pub(super) fn directory(&self) -> &LogDirectory {
-        self.directory.as_ref().expect("a log lies in a directory")
+        self.directory.as_ref().expect("the log directory is open")
     }
 
     pub(super) fn write_recovery_point(&self, point: i64) -> Outcome {
@@ -47,7 +47,7 @@ impl World {
     }
 
     pub(super) fn stop_cleanly(&mut self) -> Outcome {
-        let log = self.log.take().expect("a step begins with a log");
+        let log = self.log.take().expect("the log is open at the start of a step");
         let end = self.history.live.end;
         log.close().map_err(text)?;
         self.history.flushed(end);
@@ -68,9 +68,9 @@ impl World {
                     let again = PowerCut { again_after: None, seed: cut.seed ^ 1, ..cut };
                     return self.restart_after_power_cut(again);
                 }
-                Ok(()) if self.disk.is_off() => return Err("a start succeeded without power".to_owned()),
+                Ok(()) if self.disk.is_off() => return Err("startup succeeded without power".to_owned()),
                 Ok(()) => {
-                    // It was not reached: the start is judged as any other.
+                    // Startup finished before the second power cut, so it was checked like any other.
                     self.disk.cut_power_after(u64::MAX);
                     return Ok(());
                 }
@@ -88,7 +88,7 @@ impl World {
             self.disk.clear_faults();
             self.disk.set_capacity_bytes(None);
             if self.disk.has_lost_names() {
-                // The file system takes nothing more until the machine starts anew.
+                // The file system accepts no more writes until the machine reboots.
                 let seed = self.disk.steps_done();
                 return self.restart_after_power_cut(PowerCut { after: 0, seed, again_after: None });
             }
@@ -97,7 +97,7 @@ impl World {
         let directory = LogDirectory::open(Arc::clone(&disk), Path::new(DIRECTORY)).map_err(text)?;
         let was_clean = directory.clean_shutdown().map_err(text)?.is_some();
         if start == Start::PowerCut && was_clean && self.history.durable_end < self.history.live.end {
-            return Err("the mark of a clean stop lies on a log that was not stopped".to_owned());
+            return Err("found a clean-shutdown marker, but the log was not shut down cleanly".to_owned());
         }
         let key = ("t".to_owned(), PartitionIndex(0));
         let of = |offsets: &OffsetCheckpoint| offsets.get(&key).copied().unwrap_or_default();
@@ -125,7 +125,10 @@ impl World {
             let (log, report) = Log::open(open).map_err(text)?;
             if was_clean && !report.truncations.is_empty() {
                 // Kafka's own tools read such a directory, and take zeros for corruption.
-                return Err(format!("a clean stop left something to cut: {:?}", report.truncations));
+                return Err(format!(
+                    "the log needed truncation after a clean shutdown: {:?}",
+                    report.truncations
+                ));
             }
             log
         } else {
@@ -149,15 +152,18 @@ impl World {
         let accepted = self.history.accept(&found, !may_lose)?;
         self.is_torn = false;
         if start == Start::Clean && found.log_start != self.history.live.log_start {
-            return Err(format!("the log start is {} after a clean stop", found.log_start));
+            return Err(format!("the log start offset is {} after a clean shutdown", found.log_start));
         }
         let flushed = log.view().limits().flushed.offset.0;
         if flushed != found.end {
-            return Err(format!("a start promises {flushed} of {}", found.end));
+            return Err(format!(
+                "after startup, the log is flushed up to {flushed} but ends at {}",
+                found.end
+            ));
         }
         self.log = Some(log);
         if found.end < recovery_point.0 {
-            // What is written below it from now on is not durable.
+            // Lower the recovery point, because data that is written below it from now on is not durable.
             self.write_recovery_point(found.end)?;
         }
         self.history.restart(accepted, flushed);
