@@ -5,7 +5,7 @@ use klamm_client::{Bootstrap, CommittedOffset, Properties, wire};
 use klamm_commands::format::Format;
 use klamm_commands::spec::Range;
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let Some((parser, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
@@ -18,7 +18,8 @@ pub fn run(data: &[u8]) {
                 for (record, count) in
                     [false, true].iter().filter_map(|is_all| format.read(input.as_bytes(), *is_all).ok()?)
                 {
-                    // Or `klamm produce` would send it for ever.
+                    // A record must consume at least one byte. Otherwise `klamm produce` would send it
+                    // forever.
                     assert!((1..=input.len()).contains(&count));
                     format.write(&record, &mut Vec::new());
                 }
@@ -38,7 +39,7 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// Valid inputs for each parser. The first byte chooses the parser.
+/// Returns valid inputs for each parser. The first byte selects the parser.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let seeds: [&[u8]; 11] = [

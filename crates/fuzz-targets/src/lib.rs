@@ -1,7 +1,8 @@
-//! The fuzz targets, as plain functions that take one input and panic if it breaks a rule.
+//! The fuzz targets, as plain functions that take one input and panic if it violates an invariant.
 //!
-//! The tests of this crate run each target on its seeds and on a fixed series of mutations, with the stable compiler and
-//! the ordinary test build. `fuzz/` wraps the same functions for coverage-guided runs with libFuzzer.
+//! This crate's tests run each target on its seeds and on a fixed series of mutations, with the stable
+//! compiler and the ordinary test build. `fuzz/` wraps the same functions for coverage-guided runs with
+//! libFuzzer.
 
 pub mod client;
 pub mod record_batch;
@@ -39,7 +40,8 @@ pub const TARGETS: [Target; 9] = [
 ];
 
 impl Target {
-    /// The folder with its seed files, where libFuzzer also keeps the inputs that it finds.
+    /// Returns the directory that holds the target's seed files. libFuzzer also stores the inputs that it
+    /// finds there.
     #[must_use]
     pub fn corpus(&self) -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(self.name)

@@ -1,7 +1,8 @@
-//! Record bytes of a producer or a disk: scanning, validating, decompressing and iterating
-//! never panic, and what is accepted stays acceptable and keeps its records.
+//! Fuzzes record bytes from a producer or from disk. Scanning, validating, decompressing and iterating must
+//! never panic. An accepted batch must pass validation again and must keep its records.
 //!
-//! The first byte chooses the rules. The CRC is made right, so that the fuzzer gets past it.
+//! The first byte selects the validation rules. The target fixes up the CRC so that the fuzzer can get past
+//! it.
 
 use bytes::Bytes;
 use klamm_protocol::ids::Offset;
@@ -14,7 +15,7 @@ use klamm_protocol::time::WallMs;
 
 const CAP_BYTES: usize = 1 << 20;
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let Some((&choice, input)) = data.split_first() else { return };
     for entry in scan_batches(input) {
@@ -33,19 +34,19 @@ pub fn run(data: &[u8]) {
     let Ok(first) = validate_produce(&bytes, &rules, &mut scratch) else { return };
     let records = records(&first, &mut scratch);
 
-    // As the log stores it: valid, and validating it again changes nothing.
+    // The batch as the log stores it must be valid, and validating it again must not change it.
     let mut stored = first.bytes.to_vec();
     first.header.write_to(stored.first_chunk_mut().expect("a batch has a header"));
     assert!(check_crc(&stored));
     if rules.timestamp_type == TimestampType::CreateTime {
         let again = validate_produce(&Bytes::from(stored.clone()), &rules, &mut scratch)
-            .expect("what was accepted is acceptable");
+            .expect("an accepted batch should be accepted again");
         assert_eq!(again.header, first.header);
         assert_eq!(again.bytes, stored);
     }
 
-    // The topic's codec changes the bytes, never the records.
-    let to = Codec::from_id(choice % 5).expect("five codecs");
+    // Recompressing to the topic's codec changes the bytes but never the records.
+    let to = Codec::from_id(choice % 5).expect("there are five codecs");
     let recoded = ProduceRules { compression: TopicCompression::To(to, to.level_default()), ..rules };
     if let Ok(second) = validate_produce(&bytes, &recoded, &mut scratch) {
         assert_eq!(self::records(&second, &mut scratch), records);
@@ -64,7 +65,8 @@ fn records(batch: &ValidatedBatch, scratch: &mut Scratch) -> Vec<Plain> {
     let records: Vec<Plain> = RecordIter::new(&batch.header, &plain)
         .map(|record| {
             let record = record.expect("the records were validated");
-            let (key, value) = (record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec));
+            let key = record.key.map(<[u8]>::to_vec);
+            let value = record.value.map(<[u8]>::to_vec);
             (record.timestamp, key, value, record.headers.count())
         })
         .collect();

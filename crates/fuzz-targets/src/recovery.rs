@@ -1,11 +1,11 @@
-//! A partition's directory with anything in it: opening it neither panics nor hangs nor takes
-//! memory without end; what opens is read, appended to and stopped, and opens again with
-//! nothing new to complain about.
+//! Fuzzes log recovery with arbitrary contents in a partition directory. Opening the log must not panic, hang
+//! or use unbounded memory. If the log opens, it is read, appended to and closed, and must then reopen
+//! without reporting any new problems.
 //!
-//! The input is how to open it, then edits of a log that is intact or of an empty directory:
-//! bytes changed, files cut, filled with zeros, removed, renamed, made with any name, and
-//! checksums made right so that the fuzzer gets past them. A commit journal beside it may hold
-//! anything that looks like copies of the log.
+//! The input holds the options for opening the log, followed by edits to an intact log or an empty directory.
+//! An edit overwrites bytes, or truncates, zero-extends, removes, renames or creates a file with any name. It
+//! can also fix up a checksum so that the fuzzer can get past it. The input may add a commit journal with
+//! anything that resembles copies of the log's batches.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use klamm_protocol::time::WallMs;
 const DIR: &str = "/logs/t-0";
 const NOW: WallMs = WallMs(1_000);
 const EDITS_MAX: usize = 16;
-/// More reads than any input has batches.
+/// The limit on reads, which is more than the number of batches in any input.
 const READS_MAX: usize = 100_000;
 const SUFFIXES: [&str; 12] = [
     ".log",
@@ -41,10 +41,12 @@ const SUFFIXES: [&str; 12] = [
 ];
 const NAMES: [&str; 3] = ["leader-epoch-checkpoint", "partition.metadata", "leader-epoch-checkpoint.tmp"];
 
-/// Seeds: the flags, the recovery point and the log start; then the high watermark or the journal, if the flags ask for one.
+/// Seeds for the open options: the flags, the recovery point and the log start offset, followed by the high
+/// watermark or the journal if the flags call for one.
 const OPENINGS: [&[u8]; 6] =
     [&[0, 0, 0], &[1, 0, 0], &[2, 11, 3, 20], &[4, 37, 0], &[8, 22, 11], &[16, 11, 0, 2, 0, 0, 4, 0, 0]];
-/// Seeds: the kind of edit, the file (a suffix and a base offset, or one byte for a name), and the arguments.
+/// Seeds for edits: the kind of edit, the file (a suffix and a base offset, or one byte for a name), and the
+/// arguments.
 const EDITS: [&[u8]; 8] = [
     &[0, 0, 0, 0, 70, 2, 255, 255],
     &[1, 0, 11, 0, 23, 4, 0, 0, 0, 9, 7, 0, 11, 0],
@@ -55,11 +57,11 @@ const EDITS: [&[u8]; 8] = [
     &[6, 120, 0, 8, b'0', b'\n', b'1', b'\n', b'3', b' ', b'5', b'\n'],
     &[6, 4, 22, 0, 4, 0, 1, 2, 3],
 ];
-/// Segments of the intact log, which a journal may hold copies of.
+/// The segments of the intact log whose batches a journal may hold copies of.
 const SEGMENTS: [&str; 3] =
     ["00000000000000000000.log", "00000000000000000011.log", "00000000000000000022.log"];
 
-/// What is left of the input.
+/// The unread part of the fuzz input.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
@@ -77,10 +79,10 @@ impl<'a> Input<'a> {
         usize::from(self.byte()) << 8 | usize::from(self.byte())
     }
 
-    /// Mostly within the log, sometimes anywhere.
+    /// Reads an offset that is usually within the log but occasionally arbitrary.
     fn offset(&mut self) -> i64 {
         match self.byte() {
-            // As far as a checkpoint file is believed.
+            // Cover the whole range of offsets that is accepted from a checkpoint file.
             255 => self.take(8).iter().fold(0, |sum, byte| sum << 8 | i64::from(*byte)) & (i64::MAX >> 1),
             small => i64::from(small),
         }
@@ -104,7 +106,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let flags = input.byte();
@@ -126,11 +128,11 @@ pub fn run(data: &[u8]) {
         }
         edit(&disk, &mut input);
     }
-    let mut copies = read_journal(&disk, Path::new("/logs")).expect("a disk without faults");
+    let mut copies = read_journal(&disk, Path::new("/logs")).expect("the disk has no injected faults");
     let journaled = copies.remove(&(open.topic_id, PartitionIndex(0))).unwrap_or_default();
     let open = OpenLog { journaled, ..open };
     let Ok((log, first)) = Log::open(open.clone()) else {
-        // Refused: it may not be worse the next time.
+        // The log was rejected. A second attempt must not panic or hang either.
         let _ = Log::open(open);
         return;
     };
@@ -140,14 +142,14 @@ pub fn run(data: &[u8]) {
     for was_clean in [true, false] {
         let recovery_point = Offset(end);
         let again = OpenLog { recovery_point, was_clean, high_watermark: None, ..open.clone() };
-        let (log, report) = Log::open(again).expect("what was closed can be opened");
+        let (log, report) = Log::open(again).expect("a log that was closed cleanly should reopen");
         check_again(&report, &bad, open.log_start);
-        assert_eq!(log.view().limits().end.offset.0, end, "the end stays");
+        assert_eq!(log.view().limits().end.offset.0, end, "the log end offset should not change");
         read(&log, &mut bad);
     }
 }
 
-/// Each way of opening a log, combined with each kind of edit.
+/// Returns each set of open options, alone and combined with each kind of edit.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     OPENINGS
@@ -178,30 +180,33 @@ fn options(disk: &MemoryDisk) -> OpenLog {
 
 fn empty() -> MemoryDisk {
     let disk = MemoryDisk::new();
-    disk.create_dir_all(Path::new(DIR)).expect("a directory");
+    disk.create_dir_all(Path::new(DIR)).expect("failed to create the log directory");
     disk
 }
 
-/// A stopped log of a few segments in two epochs, with producers and transactions.
+/// Returns a disk with a closed log that has a few segments, two leader epochs, producers and transactions.
 fn intact() -> &'static MemoryDisk {
     static INTACT: OnceLock<MemoryDisk> = OnceLock::new();
     INTACT.get_or_init(|| {
         let disk = MemoryDisk::new();
-        let mut log = Log::create(options(&disk)).expect("a log");
+        let mut log = Log::create(options(&disk)).expect("failed to create the log");
         let mut sequence = 0;
         for n in 0..20 {
             let epoch = LeaderEpoch(n / 10);
-            log.assign_leader_epoch(epoch).expect("an epoch");
+            log.assign_leader_epoch(epoch).expect("failed to assign the leader epoch");
             let mut batch = BatchBuilder::new();
             if n % 3 == 1 {
-                let (producer_id, producer_epoch) = (ProducerId(7), ProducerEpoch(0));
+                let producer_id = ProducerId(7);
+                let producer_epoch = ProducerEpoch(0);
                 let claim = TransactionClaim {
                     producer_id,
                     producer_epoch,
                     base_sequence: sequence,
                     bumps_epoch: false,
                 };
-                if let Some(ticket) = log.begin_verification(&claim, NOW).expect("a new epoch") {
+                if let Some(ticket) =
+                    log.begin_verification(&claim, NOW).expect("failed to begin transaction verification")
+                {
                     log.confirm_verification(producer_id, producer_epoch, ticket);
                 }
                 batch = batch.producer(producer_id, producer_epoch, sequence).transactional();
@@ -211,19 +216,21 @@ fn intact() -> &'static MemoryDisk {
                 batch.push(i64::from(n), Some(&[b'a' + record]), Some(&[b'v'; 90]), &[]);
             }
             let bytes = if n % 6 == 5 {
-                let (id, epoch) = (ProducerId(7), ProducerEpoch(0));
+                let id = ProducerId(7);
+                let epoch = ProducerEpoch(0);
                 BatchBuilder::end_transaction_marker(n % 12 == 5, 0, id, epoch, 1).build()
             } else {
                 batch.build()
             };
-            append(&mut log, epoch, bytes).expect("appended");
+            append(&mut log, epoch, bytes).expect("failed to append the batch");
         }
-        log.close().expect("closed");
+        log.close().expect("failed to close the log");
         disk
     })
 }
 
-/// One whole round: some bytes of a segment, of which the fuzzer has changed some.
+/// Writes a journal with one complete round. It holds part of a segment, with a few bytes changed by the
+/// fuzzer.
 fn write_journal(disk: &MemoryDisk, input: &mut Input<'_>) {
     let segment = SEGMENTS[usize::from(input.byte()) % SEGMENTS.len()];
     let mut batches = disk.read_file(&Path::new(DIR).join(segment), 1 << 20).unwrap_or_default();
@@ -238,34 +245,47 @@ fn write_journal(disk: &MemoryDisk, input: &mut Input<'_>) {
     seal(&mut batches, 0);
     let mut entry = 5000u128.to_be_bytes().to_vec();
     entry.extend(0i32.to_be_bytes());
-    entry.extend(u32::try_from(batches.len()).expect("at most a number").to_be_bytes());
+    entry.extend(
+        u32::try_from(batches.len()).expect("the length is limited by a 16-bit input value").to_be_bytes(),
+    );
     entry.extend(batches);
     let mut checked = 1u64.to_be_bytes().to_vec();
     checked.extend(0u32.to_be_bytes());
-    checked.extend(u32::try_from(entry.len()).expect("at most a number").to_be_bytes());
+    checked.extend(
+        u32::try_from(entry.len()).expect("the length is limited by a 16-bit input value").to_be_bytes(),
+    );
     checked.extend(entry);
     let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &checked) as u32;
     let half = [&b"KCJ1"[..], &crc.to_be_bytes(), &checked].concat();
-    let file = disk.open(Path::new("/logs/klamm-commit-journal"), OpenMode::Create).expect("a file");
-    write_all_at(&*file, &half, 0).and_then(|()| file.set_len(2 * half.len() as u64)).expect("room");
+    let file = disk
+        .open(Path::new("/logs/klamm-commit-journal"), OpenMode::Create)
+        .expect("failed to create the journal");
+    write_all_at(&*file, &half, 0)
+        .and_then(|()| file.set_len(2 * half.len() as u64))
+        .expect("failed to write the journal");
 }
 
 fn append(log: &mut Log, leader_epoch: LeaderEpoch, bytes: bytes::Bytes) -> Result<(), String> {
     let context = AppendContext { now: NOW, leader_epoch, origin: AppendOrigin::Coordinator };
-    let plan = log.plan(&context, &[trusted_batch(bytes).expect("a batch of our own")]);
+    let plan = log.plan(&context, &[trusted_batch(bytes).expect("the batch from the builder is valid")]);
     let result = log.write(plan).remove(0).map(drop).map_err(|error| error.to_string());
     log.view().raise_high_watermark_to_end();
     result
 }
 
 fn edit(disk: &MemoryDisk, input: &mut Input<'_>) {
-    let names: Vec<String> =
-        disk.list_dir(Path::new(DIR)).expect("a directory").into_iter().map(|entry| entry.name).collect();
+    let names: Vec<String> = disk
+        .list_dir(Path::new(DIR))
+        .expect("failed to list the log directory")
+        .into_iter()
+        .map(|entry| entry.name)
+        .collect();
     let kind = input.byte() % 8;
     let path = Path::new(DIR).join(input.name(&names));
     match kind {
         0 | 1 => {
-            let (at, count) = (input.number(), usize::from(input.byte() % 64));
+            let at = input.number();
+            let count = usize::from(input.byte() % 64);
             let bytes = input.take(count);
             let _ = disk.tamper(&path, |file| {
                 let at = at.min(file.len());
@@ -290,7 +310,9 @@ fn edit(disk: &MemoryDisk, input: &mut Input<'_>) {
             let count = input.number() % 2_048;
             let bytes = input.take(count);
             if let Ok(file) = disk.open(&path, OpenMode::Create) {
-                file.set_len(0).and_then(|()| write_all_at(&*file, bytes, 0)).expect("room");
+                file.set_len(0)
+                    .and_then(|()| write_all_at(&*file, bytes, 0))
+                    .expect("failed to write the file");
             }
         }
         _ => {
@@ -300,7 +322,7 @@ fn edit(disk: &MemoryDisk, input: &mut Input<'_>) {
     }
 }
 
-/// Makes the checksum of a batch right.
+/// Recomputes the CRC of the batch with the given index in `file`.
 fn seal(file: &mut [u8], batch: u8) {
     let mut at = 0;
     for n in 0..=batch {
@@ -317,26 +339,27 @@ fn seal(file: &mut [u8], batch: u8) {
     }
 }
 
-/// Everything, as a consumer does that steps over what is refused.
+/// Reads the whole log like a consumer that skips quarantined ranges, and adds the corrupt files to
+/// `corrupt_paths`.
 fn read(log: &Log, bad: &mut BTreeSet<PathBuf>) {
     let view = log.view();
     let limits = view.limits();
     let mut from = limits.log_start;
     let mut found = Vec::new();
     for reads in 0.. {
-        assert!(reads < READS_MAX, "reading does not end");
+        assert!(reads < READS_MAX, "reading does not terminate");
         match view.read_checked(from, limits.end, 4_096, true, &mut found) {
             Ok(None) => break,
             Ok(Some(region)) => {
-                let bytes = region.read().expect("the file is there");
+                let bytes = region.read().expect("the segment file should exist");
                 let _ = view.aborted_transactions(from, &region, limits.end);
                 let Ok(header) = BatchHeader::parse(&bytes) else { break };
-                assert!(header.next_offset() > from, "a read goes on");
+                assert!(header.next_offset() > from, "a read should advance the offset");
                 from = header.next_offset();
             }
             Err(ReadError::Quarantined { path, range }) => {
                 bad.insert(path);
-                assert!(range.end_offset > from, "what is refused ends");
+                assert!(range.end_offset > from, "a quarantined range should end after the requested offset");
                 from = range.end_offset;
             }
             Err(ReadError::Corrupt { path, .. }) => {
@@ -352,7 +375,8 @@ fn read(log: &Log, bad: &mut BTreeSet<PathBuf>) {
     }
 }
 
-/// Where the log ends then; `None` if it says that it cannot go on.
+/// Appends some batches and closes the log. Returns the log end offset, or `None` if the log reports an
+/// error.
 fn append_and_close(mut log: Log, bad: &mut BTreeSet<PathBuf>) -> Option<i64> {
     let epoch = LeaderEpoch(log.view().latest_epoch().map_or(0, |epoch| epoch.0.saturating_add(1)));
     log.assign_leader_epoch(epoch).ok()?;
@@ -369,7 +393,7 @@ fn append_and_close(mut log: Log, bad: &mut BTreeSet<PathBuf>) -> Option<i64> {
 
 fn check_again(report: &RecoveryReport, bad: &BTreeSet<PathBuf>, log_start: Offset) {
     assert!(report.truncations.is_empty() && report.ignored.is_empty(), "{report:?}");
-    // A segment that ended at the log start goes once another one follows it.
+    // A segment that ended at the log start offset is removed once another segment follows it.
     let base = |path: &PathBuf| path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
     let is_below = |path: &PathBuf| base(path).is_some_and(|base: i64| base < log_start.0);
     assert!(report.leftovers.iter().all(is_below), "{report:?}");
@@ -389,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seeds_name_files_that_the_intact_log_has() {
+    fn the_seeds_edit_files_of_the_intact_log() {
         let before = files(intact());
         assert!(SEGMENTS.iter().all(|segment| before.iter().any(|(name, _)| name == segment)));
         for seed in EDITS {

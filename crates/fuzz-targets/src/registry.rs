@@ -1,9 +1,9 @@
-//! Records of `_schemas` and requests, in any order. A line is `KEY<tab>VALUE`, a key alone for a tombstone, or
-//! `METHOD<tab>TARGET<tab>BODY`.
+//! Fuzzes the schema registry with `_schemas` records and requests in any order. Each line of the input is a
+//! record (`KEY<tab>VALUE`), a tombstone (a key alone) or a request (`METHOD<tab>TARGET<tab>BODY`).
 
 use klamm_registry::Rehearsal;
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let mut registry = Rehearsal::default();
     for line in data.split(|byte| *byte == b'\n') {
@@ -12,9 +12,11 @@ pub fn run(data: &[u8]) {
             registry.append(parts[0], parts.get(1).copied());
             continue;
         };
-        let [method, target, body] = [method, target, body].map(String::from_utf8_lossy);
+        let method = String::from_utf8_lossy(method);
+        let target = String::from_utf8_lossy(target);
+        let body = String::from_utf8_lossy(body);
         let answer = registry.call(&method, &target, body.parse().unwrap_or_default(), true);
-        // Whatever the topic held, an id that is handed out is there.
+        // Whatever the topic contains, a schema id that the registry returns must resolve to a schema.
         if let Some(id) = answer["id"].as_i64() {
             let found = registry.call("GET", &format!("/schemas/ids/{id}"), Default::default(), false);
             assert!(found["schema"].is_string(), "{answer}, then {found}");

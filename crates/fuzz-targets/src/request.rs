@@ -14,17 +14,17 @@ fn check<R: Request>(header: &RequestHeader, mut d: Decoder) {
     let version = header.api_version;
     let cost = request_cost(R::API_KEY, version, &d, usize::MAX);
     let Ok(request) = decode_request_body::<R>(&mut d, version) else { return };
-    cost.expect("what the decoder accepts has an estimate");
+    cost.expect("a request that decodes should have a cost estimate");
     let client_id = header.client_id.as_deref();
     let frame = encode_request(&request, version, header.correlation_id, client_id)
-        .expect("what was read can be written");
+        .expect("a decoded request should encode");
     let mut d = Decoder::new(frame.slice(4..), usize::MAX);
-    let again = RequestHeader::decode(&mut d).expect("a header of ours");
-    assert_eq!(again, *header);
-    let again: R = decode_request_body(&mut d, version).expect("a body of ours");
-    assert_eq!(d.left_bytes(), 0, "we write nothing behind a body");
-    // By bytes: a NaN is not equal to itself.
-    assert_eq!(encode_request(&again, version, header.correlation_id, client_id), Ok(frame));
+    let decoded_header = RequestHeader::decode(&mut d).expect("an encoded header should decode");
+    assert_eq!(decoded_header, *header);
+    let decoded: R = decode_request_body(&mut d, version).expect("an encoded body should decode");
+    assert_eq!(d.left_bytes(), 0, "the encoder should write nothing after the body");
+    // Compare the bytes instead of the values, because NaN is not equal to itself.
+    assert_eq!(encode_request(&decoded, version, header.correlation_id, client_id), Ok(frame));
 }
 
 macro_rules! dispatch {
@@ -39,7 +39,7 @@ macro_rules! dispatch {
 
 klamm_protocol::for_each_api!(dispatch);
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let mut d = Decoder::new(Bytes::copy_from_slice(data), BUDGET_BYTES);
     let Ok(header) = RequestHeader::decode(&mut d) else { return };
@@ -49,12 +49,15 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// A valid frame for every version of every API.
+/// Returns a valid frame for every version of every API.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     fn frames<R: Request>() -> Vec<Vec<u8>> {
         let frame = |version| encode_request(&arbitrary::<R>(1, version), version, 7, Some("seed"));
-        R::API_KEY.versions().map(|version| frame(version).expect("a valid request")[4..].to_vec()).collect()
+        R::API_KEY
+            .versions()
+            .map(|version| frame(version).expect("a generated request should encode")[4..].to_vec())
+            .collect()
     }
     macro_rules! all_frames {
         ($(($api:ident, $module:ident, $request:ident, $response:ident))*) => {

@@ -19,29 +19,29 @@ fn response<M: Message>(api: ApiKey, choice: u8, frame: Bytes) {
     let Ok((correlation_id, message)) = decode_response::<M>(frame, api, version) else { return };
     let write = |message: &M| -> Vec<u8> {
         let parts =
-            encode_response(message, api, version, correlation_id).expect("what was read can be written");
+            encode_response(message, api, version, correlation_id).expect("a decoded response should encode");
         parts
             .into_iter()
             .flat_map(|part| match part {
                 Part::Bytes(bytes) => bytes,
-                Part::External { .. } => unreachable!("decoding gives bytes"),
+                Part::External { .. } => unreachable!("decoded records are always in memory"),
             })
             .collect()
     };
     let ours = write(&message);
     assert_eq!(ours[..4], u32::to_be_bytes(ours.len() as u32 - 4));
     let again = decode_response::<M>(Bytes::copy_from_slice(&ours[4..]), api, version);
-    let (again_id, again) = again.expect("a frame of ours");
+    let (again_id, again) = again.expect("an encoded frame should decode");
     assert_eq!(again_id, correlation_id);
-    // By bytes: a NaN is not equal to itself.
+    // Compare the bytes instead of the values, because NaN is not equal to itself.
     assert_eq!(write(&again), ours);
 }
 
 fn data<M: Message>(choice: u8, bytes: Bytes) {
     let version = version_of::<M>(choice);
     let Ok(message) = decode_data::<M>(bytes, version) else { return };
-    let ours = encode_data(&message, version).expect("what was read can be written");
-    let again: M = decode_data(ours.clone(), version).expect("bytes of ours");
+    let ours = encode_data(&message, version).expect("a decoded message should encode");
+    let again: M = decode_data(ours.clone(), version).expect("an encoded message should decode");
     assert_eq!(encode_data(&again, version), Ok(ours));
 }
 
@@ -64,15 +64,15 @@ macro_rules! records {
 klamm_protocol::for_each_api!(responses);
 klamm_protocol::for_each_data!(records);
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(input: &[u8]) {
     let [message, version, bytes @ ..] = input else { return };
     let index = usize::from(*message) % (RESPONSES.len() + RECORDS.len());
-    let check = RESPONSES.iter().chain(RECORDS).nth(index).expect("below the count");
+    let check = RESPONSES.iter().chain(RECORDS).nth(index).expect("the index is below the number of checks");
     check(*version, Bytes::copy_from_slice(bytes));
 }
 
-/// A valid input for every version of every response and record.
+/// Returns a valid input for every version of every response and record.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     /// The inputs for one message, without their first byte.
@@ -81,7 +81,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
             // A response begins with its correlation id, and in flexible versions with a count of tagged fields.
             let header_bytes =
                 api.map_or(0, |api| 4 + usize::from(api.response_header_version(version) >= 1));
-            let body = encode_data(&arbitrary::<M>(1, version), version).expect("a valid message");
+            let body =
+                encode_data(&arbitrary::<M>(1, version), version).expect("a generated message should encode");
             [&[choice], &[0; 5][..header_bytes], &body[..]].concat()
         };
         (0..).zip(M::VERSIONS).map(input).collect()
@@ -100,7 +101,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let records = klamm_protocol::for_each_data!(of_records);
     let mut seeds = Vec::new();
     for (index, inputs) in responses.into_iter().chain(records).enumerate() {
-        let message = u8::try_from(index).expect("one byte chooses the message");
+        let message = u8::try_from(index).expect("the message index should fit in one byte");
         seeds.extend(inputs.into_iter().map(|input| [&[message], &input[..]].concat()));
     }
     seeds

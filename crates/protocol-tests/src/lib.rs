@@ -1,7 +1,7 @@
-//! What Kafka itself said, for tests that need no Java; the tests beside it hold `klamm-protocol` against that, and against
-//! the `kafka-protocol` crate.
+//! Recorded Kafka traffic, so that tests can run without Java. This crate's tests check `klamm-protocol`
+//! against the recordings and against the `kafka-protocol` crate.
 //!
-//! A crate of its own, so that building and testing the protocol never waits for that
-//! crate, and its features never reach the protocol's own dependencies.
+//! This is a separate crate so that building and testing `klamm-protocol` never waits for `kafka-protocol`,
+//! and so that the features enabled by `kafka-protocol` never affect the dependencies of `klamm-protocol`.
 
 pub mod transcript;

@@ -1,77 +1,78 @@
-//! Conversations between a Klamm broker and a Kafka cluster that it joined, recorded on the wire.
+//! Network traffic recorded between a Klamm broker and a Kafka cluster that it joined.
 //!
-//! `joining.txt` says how they came about. Each line is a request with its answer, in the order in which the requests were
-//! sent: when it passed and when its answer did, the API, the client's id, the id and the port of who was asked, and both
-//! frames without their lengths.
+//! `joining.txt` describes how it was recorded. Each line holds one request and its response, in the order in
+//! which the requests were sent. The columns are the times of the request and the response, the API, the
+//! client id, the id and port of the node that received the request, and both frames without their length
+//! prefixes.
 
 use bytes::Bytes;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::wire::{Decoder, Request, RequestHeader, decode_request_body, decode_response};
 use std::fmt::Write as _;
 
-/// The id of the Klamm broker.
+/// The node id of the Klamm broker.
 pub const KLAMM: i32 = 4;
 
-/// A request and its answer.
+/// A request and its response.
 #[derive(Clone, Debug)]
 pub struct Exchange {
-    /// When the request passed, since the recording began.
+    /// The time of the request, in microseconds since the recording started.
     pub asked_us: u64,
-    /// When the answer did.
+    /// The time of the response, on the same clock.
     pub answered_us: u64,
-    /// Who was asked.
+    /// The id of the node that received the request.
     pub node: i32,
-    /// Where it listens.
+    /// The port on which that node listens.
     pub port: u16,
-    /// With its header.
+    /// The request, including its header.
     pub request: Bytes,
-    /// With its header.
+    /// The response, including its header.
     pub response: Bytes,
 }
 
 impl Exchange {
-    /// The request's header.
+    /// Returns the request's header.
     ///
     /// # Panics
-    /// When there is none.
+    /// Panics if the header cannot be decoded.
     pub fn header(&self) -> RequestHeader {
-        RequestHeader::decode(&mut decoder(&self.request)).expect("a header")
+        RequestHeader::decode(&mut decoder(&self.request)).expect("the request should have a valid header")
     }
 
-    /// The request's API.
+    /// Returns the request's API.
     ///
     /// # Panics
-    /// When nobody here knows it.
+    /// Panics if the API key is unknown.
     pub fn api(&self) -> ApiKey {
-        ApiKey::from_code(self.header().api_key).expect("an API that is known here")
+        ApiKey::from_code(self.header().api_key).expect("the API key should be known")
     }
 
-    /// What the client calls itself.
+    /// Returns the client id.
     pub fn client(&self) -> String {
         self.header().client_id.unwrap_or_default().to_string()
     }
 
-    /// True if the Klamm broker asked.
+    /// Returns true if the Klamm broker sent the request.
     pub fn is_by_klamm(&self) -> bool {
         let client = self.client();
         client == "klamm" || client.split('-').any(|part| part == KLAMM.to_string())
     }
 
-    /// Both messages, if the request is an `R`.
+    /// Decodes the request and the response, or returns `None` if the request is not an `R`.
     ///
     /// # Panics
-    /// When one of them cannot be read.
+    /// Panics if either message cannot be decoded.
     pub fn decode<R: Request>(&self) -> Option<(R, R::Response)> {
         let mut d = decoder(&self.request);
         let RequestHeader { api_key, api_version, correlation_id, .. } =
-            RequestHeader::decode(&mut d).expect("a header");
+            RequestHeader::decode(&mut d).expect("the request should have a valid header");
         if api_key != R::API_KEY.code() {
             return None;
         }
-        let request = decode_request_body(&mut d, api_version).expect("a request");
-        d.finish().expect("nothing behind it");
-        let (answered, response) =
-            decode_response(self.response.clone(), R::API_KEY, api_version).expect("an answer");
+        let request = decode_request_body(&mut d, api_version).expect("the request should be valid");
+        d.finish().expect("the request should have no trailing bytes");
+        let (answered, response) = decode_response(self.response.clone(), R::API_KEY, api_version)
+            .expect("the response should be valid");
         assert_eq!(answered, correlation_id);
         Some((request, response))
     }
@@ -81,23 +82,25 @@ fn decoder(frame: &Bytes) -> Decoder {
     Decoder::new(frame.clone(), 1 << 20)
 }
 
-/// A Klamm broker joins a cluster of Kafka 4.4.0, leads, follows and leaves.
+/// Returns the transcript in which a Klamm broker joins a Kafka 4.4.0 cluster, leads and follows partitions,
+/// and leaves.
 ///
 /// # Panics
-/// When the file is damaged.
+/// Panics if the file is corrupt.
 pub fn joining() -> Vec<Exchange> {
     include_str!("joining.txt").lines().filter(|line| !line.starts_with('#')).map(read).collect()
 }
 
-/// The text of a file that can be read again; `about` goes before it.
+/// Formats `exchanges` as a transcript file, with `description` as the comment at the top.
 pub fn write(about: &str, exchanges: &[Exchange]) -> String {
     let mut text: String = about.lines().map(|line| format!("# {line}\n")).collect();
     for exchange in exchanges {
         let Exchange { asked_us, answered_us, node, port, request, response } = exchange;
-        let (api, client) = (exchange.api(), exchange.client());
+        let api = exchange.api();
+        let client = exchange.client();
         let line =
             format!("{asked_us} {answered_us} {api:?} {client} {node} {port} {request:x} {response:x}");
-        writeln!(text, "{line}").expect("text takes all");
+        writeln!(text, "{line}").expect("writing to a `String` cannot fail");
     }
     text
 }
@@ -106,19 +109,19 @@ fn read(line: &str) -> Exchange {
     let [asked, answered, _api, _client, node, port, request, response] =
         line.split(' ').collect::<Vec<_>>()[..]
     else {
-        panic!("no exchange: {line}")
+        panic!("malformed transcript line: {line}")
     };
     Exchange {
-        asked_us: asked.parse().expect("a time"),
-        answered_us: answered.parse().expect("a time"),
-        node: node.parse().expect("an id"),
-        port: port.parse().expect("a port"),
+        asked_us: asked.parse().expect("the request time should be a number"),
+        answered_us: answered.parse().expect("the response time should be a number"),
+        node: node.parse().expect("the node id should be a number"),
+        port: port.parse().expect("the port should be a number"),
         request: bytes_of(request),
         response: bytes_of(response),
     }
 }
 
 fn bytes_of(hex: &str) -> Bytes {
-    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("two digits");
+    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("each byte should be two hex digits");
     (0..hex.len()).step_by(2).map(byte).collect()
 }

@@ -1,9 +1,12 @@
-//! A checksum of what every message becomes in every version, from values made up by a seed.
+//! Checks a checksum of the encoding of every message in every version, using values generated from fixed
+//! seeds.
 //!
-//! The checksums in `encodings.txt` were taken when Kafka 4.3.1's own classes read these same
-//! bytes and wrote them again without a difference, so they stand for Kafka where no other
-//! implementation in Rust knows a message. What 4.4.0 added was checked by its clients and its broker instead. After a change of the schema or of the invented
-//! values, run with `KLAMM_BLESS=1` and compare with Kafka again.
+//! The checksums in `encodings.txt` were recorded after Kafka 4.3.1's own classes had read these same bytes
+//! and written them back unchanged. They therefore stand in for Kafka for messages that no other Rust
+//! implementation supports. The additions of 4.4.0 were checked with its clients and broker instead.
+//!
+//! After changing a schema or the value generator, run the test with `KLAMM_BLESS=1` and compare with Kafka
+//! again.
 
 use std::fmt::Write as _;
 use std::path::Path;

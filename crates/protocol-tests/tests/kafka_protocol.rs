@@ -1,8 +1,8 @@
-//! Every message that the `kafka-protocol` crate knows, in every version that both know:
-//! what we write, it reads to the last byte and writes again, byte for byte.
+//! Compares every message that the `kafka-protocol` crate supports, in every version that both crates
+//! support. That crate must read all the bytes that `klamm-protocol` writes and write them back identically.
 //!
-//! What it does not know is listed here by name, so that a gap cannot open unseen; those
-//! messages are held by `encodings.rs` instead.
+//! The messages and versions that it lacks are listed here by name, so that a new gap in coverage cannot go
+//! unnoticed. `encodings.rs` covers them instead.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use klamm_protocol::wire::{Message, decode_data, encode_data};
 
 const SEEDS: u64 = 24;
 
-/// Messages and versions of ours that were not compared.
+/// The results of the comparison: the messages compared, the versions skipped and the mismatches found.
 #[derive(Default)]
 struct Gaps {
     compared: BTreeSet<&'static str>,
@@ -44,27 +44,29 @@ fn exchange<O: Message, T: Encodable + Decodable>(seed: u64, version: i16) -> Re
     let message: O = arbitrary(seed, version);
     let bytes = encode_data(&message, version).map_err(|error| error.to_string())?;
     let mut rest = bytes.clone();
-    let read = T::decode(&mut rest, version).map_err(|error| format!("they refuse ours: {error}"))?;
+    let read = T::decode(&mut rest, version)
+        .map_err(|error| format!("`kafka-protocol` failed to decode our bytes: {error}"))?;
     if !rest.is_empty() {
-        return Err(format!("they leave {} bytes of ours", rest.len()));
+        return Err(format!("`kafka-protocol` left {} of our bytes unread", rest.len()));
     }
     let mut written = Vec::new();
-    read.encode(&mut written, version).map_err(|error| format!("they cannot write ours: {error}"))?;
+    read.encode(&mut written, version)
+        .map_err(|error| format!("`kafka-protocol` failed to encode the message: {error}"))?;
     let written = Bytes::from(written);
-    let again: O =
-        decode_data(written.clone(), version).map_err(|error| format!("we refuse theirs: {error}"))?;
+    let again: O = decode_data(written.clone(), version)
+        .map_err(|error| format!("failed to decode the bytes from `kafka-protocol`: {error}"))?;
     if again != message {
-        return Err(format!("we read {again:?} where they read {message:?}"));
+        return Err(format!("the round trip produced {again:?} instead of {message:?}"));
     }
     if written != bytes {
-        return Err(format!("other bytes\n  {bytes:02x?}\n  {written:02x?}"));
+        return Err(format!("the encodings differ\n  {bytes:02x?}\n  {written:02x?}"));
     }
     Ok(())
 }
 
 macro_rules! compare_all {
-    ($gaps:ident: $($module:ident::$message:ident,)*) => {
-        $(compare::<ours::$module::$message, theirs::$message>(&mut $gaps);)*
+    ($comparison:ident: $($module:ident::$message:ident,)*) => {
+        $(compare::<ours::$module::$message, theirs::$message>(&mut $comparison);)*
     };
 }
 
@@ -80,8 +82,8 @@ macro_rules! data_names {
 
 #[test]
 fn both_implementations_write_the_same_bytes() {
-    let mut gaps = Gaps::default();
-    compare_all! { gaps:
+    let mut comparison = Gaps::default();
+    compare_all! { comparison:
         add_offsets_to_txn::AddOffsetsToTxnRequest,
         add_offsets_to_txn::AddOffsetsToTxnResponse,
         add_partitions_to_txn::AddPartitionsToTxnRequest,
@@ -264,13 +266,13 @@ fn both_implementations_write_the_same_bytes() {
         write_txn_markers::WriteTxnMarkersRequest,
         write_txn_markers::WriteTxnMarkersResponse,
     }
-    assert!(gaps.mistakes.is_empty(), "{}", gaps.mistakes.join("\n"));
+    assert!(comparison.mistakes.is_empty(), "{}", comparison.mistakes.join("\n"));
 
     let mut all: BTreeSet<&str> = klamm_protocol::for_each_api!(api_names).into();
     all.extend(klamm_protocol::for_each_data!(data_names));
-    let missing: Vec<&str> = all.difference(&gaps.compared).copied().collect();
+    let missing: Vec<&str> = all.difference(&comparison.compared).copied().collect();
     assert_eq!(missing, MESSAGES_THEY_LACK);
-    let versions: Vec<&str> = gaps.versions.iter().map(String::as_str).collect();
+    let versions: Vec<&str> = comparison.versions.iter().map(String::as_str).collect();
     assert_eq!(versions, VERSIONS_THEY_LACK);
 }
 
@@ -306,8 +308,8 @@ const VERSIONS_THEY_LACK: &[&str] = &[
     "WriteTxnMarkersResponse 2",
 ];
 
-/// Of these, `LeaderChangeMessage` and `VotersRecord` are there, but refuse their own versions once
-/// they hold a voter.
+/// `kafka-protocol` does have `LeaderChangeMessage` and `VotersRecord`, but it rejects their valid versions
+/// as soon as they contain a voter.
 const MESSAGES_THEY_LACK: &[&str] = &[
     "AbortTransactionRecord",
     "AccessControlEntryRecord",

@@ -1,6 +1,7 @@
-//! The protocol beside Kafka and an independent implementation.
+//! Compares the protocol implementation with Kafka and with an independent implementation.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this directory are modules of this one executable, so it is linked only once and its tests
+//! run in parallel.
 
 mod encodings;
 mod kafka_protocol;

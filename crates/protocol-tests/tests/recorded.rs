@@ -1,18 +1,22 @@
-//! What the nodes of a Kafka cluster and a Klamm broker among them said: read to the last byte, and written the same.
+//! Checks that the traffic recorded in a Kafka cluster with one Klamm broker decodes completely and
+//! re-encodes to the same bytes.
 
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::*;
 use klamm_protocol::wire::{Part, Request, encode_request, encode_response};
 use klamm_protocol_tests::transcript::{Exchange, joining};
 
-/// Both messages of `exchange` come out byte for byte.
-fn again<R: Request>(exchange: &Exchange) {
-    let (request, response) = exchange.decode::<R>().expect("its own API");
+/// Checks that both messages of `exchange` re-encode byte for byte.
+fn assert_round_trip<R: Request>(exchange: &Exchange) {
+    let (request, response) = exchange.decode::<R>().expect("`R` should match the exchange's API");
     let header = exchange.header();
-    let (version, id) = (header.api_version, header.correlation_id);
-    let written = encode_request(&request, version, id, header.client_id.as_deref()).expect("it was sent");
+    let version = header.api_version;
+    let id = header.correlation_id;
+    let written = encode_request(&request, version, id, header.client_id.as_deref())
+        .expect("a recorded request should encode");
     assert_eq!(written[4..], exchange.request, "{request:?}");
-    let parts = encode_response(&response, R::API_KEY, version, id).expect("it was sent");
+    let parts =
+        encode_response(&response, R::API_KEY, version, id).expect("a recorded response should encode");
     let bytes = |part: Part| match part {
         Part::Bytes(bytes) => bytes,
         other => panic!("{other:?} is not in memory"),
@@ -21,18 +25,18 @@ fn again<R: Request>(exchange: &Exchange) {
     assert_eq!(written[4..], exchange.response, "{response:?}");
 }
 
-macro_rules! again {
+macro_rules! dispatch {
     ($(($api:ident, $module:ident, $request:ident, $response:ident))*) => {
         |exchange: &Exchange| match exchange.api() {
-            $(ApiKey::$api => again::<$module::$request>(exchange),)*
+            $(ApiKey::$api => assert_round_trip::<$module::$request>(exchange),)*
         }
     };
 }
 
 #[test]
-fn what_kafka_and_klamm_said_is_read_and_written_the_same() {
+fn recorded_traffic_round_trips_byte_for_byte() {
     let exchanges = joining();
-    exchanges.iter().for_each(klamm_protocol::for_each_api!(again));
+    exchanges.iter().for_each(klamm_protocol::for_each_api!(dispatch));
     let is_there = |api| exchanges.iter().any(|exchange| exchange.is_by_klamm() && exchange.api() == api);
     for api in [
         ApiKey::ApiVersions,
@@ -44,6 +48,6 @@ fn what_kafka_and_klamm_said_is_read_and_written_the_same() {
         ApiKey::Fetch,
         ApiKey::FetchSnapshot,
     ] {
-        assert!(is_there(api), "nothing recorded of {api:?}");
+        assert!(is_there(api), "the transcript has no {api:?} request from Klamm");
     }
 }

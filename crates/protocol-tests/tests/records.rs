@@ -1,4 +1,4 @@
-//! Record batches against `kafka-protocol`: what either writes, the other reads, in every codec.
+//! Checks that `klamm-protocol` and `kafka-protocol` can read each other's record batches, in every codec.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::indexmap::IndexMap;
@@ -18,7 +18,7 @@ struct Plain {
     timestamp: i64,
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
-    // Keys differ: the other crate keeps headers in a map.
+    // The keys are distinct, because `kafka-protocol` stores headers in a map.
     headers: Vec<(String, Option<Vec<u8>>)>,
 }
 
@@ -130,7 +130,7 @@ fn rules(compression: TopicCompression) -> ProduceRules {
 
 proptest! {
     #[test]
-    fn we_read_what_they_write(records in vec(plain(), 1..30), codec in 0u8..5, to in 0u8..5) {
+    fn batches_from_kafka_protocol_are_read(records in vec(plain(), 1..30), codec in 0u8..5, to in 0u8..5) {
         let codec = Codec::from_id(codec).unwrap();
         let bytes = their_bytes(&records, codec);
         prop_assert!(check_crc(&bytes));
@@ -147,7 +147,7 @@ proptest! {
     }
 
     #[test]
-    fn they_read_what_we_write(records in vec(plain(), 1..30), codec in 0u8..5) {
+    fn our_batches_are_read_by_kafka_protocol(records in vec(plain(), 1..30), codec in 0u8..5) {
         let codec = Codec::from_id(codec).unwrap();
         let mut bytes = our_bytes(&records, codec);
         prop_assert_eq!(our_reading(&bytes), records.clone());

@@ -1,4 +1,4 @@
-//! Batches written by Kafka's Java client: what every codec and kind of batch must read as.
+//! Reads batches written by Kafka's Java client, in every codec and of every kind, and checks their contents.
 
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
@@ -72,7 +72,7 @@ fn rules() -> ProduceRules {
 }
 
 #[test]
-fn every_codec_reads_and_is_valid_as_it_came() {
+fn every_codec_is_read_and_passes_validation_unchanged() {
     let files = [
         ("none", Codec::None),
         ("gzip", Codec::Gzip),
@@ -94,10 +94,11 @@ fn every_codec_reads_and_is_valid_as_it_came() {
 }
 
 #[test]
-fn our_builder_writes_the_same_bytes() {
+fn the_builder_writes_the_same_bytes_as_java() {
     let mut builder = BatchBuilder::new().leader_epoch(LeaderEpoch(-1));
     for record in expected() {
-        let (key, value) = (record.key.as_deref(), record.value.as_deref());
+        let key = record.key.as_deref();
+        let value = record.value.as_deref();
         builder.push(record.timestamp, key.map(str::as_bytes), value.map(str::as_bytes), record.headers);
     }
     assert_eq!(builder.clone().build(), file("none"));
@@ -108,7 +109,7 @@ fn our_builder_writes_the_same_bytes() {
 }
 
 #[test]
-fn a_marker_is_javas_byte_for_byte() {
+fn a_transaction_marker_matches_java_byte_for_byte() {
     let marker = BatchBuilder::end_transaction_marker(true, 9, ProducerId(4711), ProducerEpoch(3), FIRST_MS)
         .base_offset(Offset(77))
         .leader_epoch(LeaderEpoch(5))
@@ -117,7 +118,7 @@ fn a_marker_is_javas_byte_for_byte() {
 }
 
 #[test]
-fn log_append_time_is_the_batchs() {
+fn log_append_time_comes_from_the_batch_header() {
     let batch = file("log-append-time");
     let header = BatchHeader::parse(&batch).unwrap();
     assert_eq!(header.attributes.timestamp_type(), TimestampType::LogAppendTime);
@@ -125,13 +126,13 @@ fn log_append_time_is_the_batchs() {
 }
 
 #[test]
-fn older_formats_are_told_apart() {
+fn legacy_formats_are_recognized() {
     for (name, magic, count) in [("magic-0", 0, 2), ("magic-1", 1, 1)] {
         let bytes = file(name);
         let entries: Vec<_> = scan_batches(&bytes).map(Result::unwrap).collect();
         assert_eq!(entries.len(), count, "{name}");
         for entry in entries {
-            let Scanned::Legacy(entry) = entry else { panic!("{name} holds no batch") };
+            let Scanned::Legacy(entry) = entry else { panic!("{name} should contain only legacy entries") };
             assert_eq!(entry.magic, magic);
         }
     }
