@@ -8,7 +8,7 @@ use klamm_security::sasl::{Login, Mechanism, Server, Step, Users};
 use klamm_security::scram::{self, Hash};
 use klamm_security::{jaas, stores::Store};
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let Some((parser, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
@@ -33,7 +33,8 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// A server's answer to the SCRAM client, which must repeat the client's nonce.
+/// Returns a seed with the server's first message to the SCRAM client. That message must repeat the client's
+/// nonce.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let login =

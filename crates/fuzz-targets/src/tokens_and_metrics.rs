@@ -15,12 +15,13 @@ static PAIR: LazyLock<Ed25519KeyPair> =
     LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap());
 const CLAIMS: &[u8] = br#"{"sub":"a","iat":0,"exp":9}"#;
 
-/// Runs one input, and panics if it breaks a rule.
+/// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let Some((parser, data)) = data.split_first() else { return };
     let key =
         format!(r#"{{"keys":[{{"kty":"OKP","crv":"Ed25519","x":"{}"}}]}}"#, BASE64.encode(PAIR.public_key()));
-    let (keys, now) = (KeySet::parse(&key).unwrap(), WallMs(1));
+    let keys = KeySet::parse(&key).unwrap();
+    let now = WallMs(1);
     let expected = Expected { subject_claim: "sub".to_owned(), ..Expected::default() };
     let unsigned = |header: &[u8], claims: &[u8]| [header, claims].map(|part| BASE64.encode(part)).join(".");
     match parser % 5 {

@@ -10,7 +10,7 @@ use klamm_fuzz_targets::{TARGETS, Target};
 
 use crate::mutator::Mutator;
 
-/// No input of a few kilobytes may make the Rust code hold more than this.
+/// The peak memory that Rust code may allocate for an input of a few kilobytes.
 const MEMORY_BYTES_MAX: u64 = 1 << 30;
 
 macro_rules! fuzz_tests {
@@ -45,7 +45,7 @@ fn every_target_has_a_test_and_a_libfuzzer_wrapper() {
     let manifest = std::fs::read_to_string(fuzz.join("Cargo.toml")).unwrap();
     for name in TESTED {
         let path = format!("fuzz_targets/{name}.rs");
-        assert!(manifest.contains(&path), "fuzz/Cargo.toml does not name {path}");
+        assert!(manifest.contains(&path), "fuzz/Cargo.toml does not list {path}");
         let wrapper = std::fs::read_to_string(fuzz.join(path)).unwrap();
         assert!(wrapper.contains(&format!("klamm_fuzz_targets::{name}::run(data)")), "{wrapper}");
     }
@@ -78,7 +78,8 @@ fn check(target: &Target, input: &[u8]) {
     }
 }
 
-/// Leaves out the inputs that libFuzzer has added to the corpus, which differ between machines.
+/// Returns the target's seeds. It skips the inputs that libFuzzer has added to the corpus, which differ
+/// between machines.
 fn seeds_of(target: &Target) -> Vec<Vec<u8>> {
     let entries = std::fs::read_dir(target.corpus()).into_iter().flatten().map(|entry| entry.unwrap());
     let mut files: Vec<_> = entries

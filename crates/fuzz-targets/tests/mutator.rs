@@ -1,4 +1,4 @@
-//! Seeded mutations of an input, of the kinds that libFuzzer makes.
+//! Seeded mutations of an input, like those that libFuzzer applies.
 
 /// Values at which lengths, counts and varints tend to go wrong.
 const BOUNDARIES: [&[u8]; 9] = [
@@ -13,11 +13,11 @@ const BOUNDARIES: [&[u8]; 9] = [
     &[0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],
 ];
 
-/// Gives the same series of inputs for the same seed.
+/// A mutator that yields the same series of inputs for the same seed.
 pub struct Mutator(pub u64);
 
 impl Mutator {
-    /// One of the seeds after one to four edits.
+    /// Returns a random seed input with one to four edits applied.
     pub fn next_input(&mut self, seeds: &[Vec<u8>]) -> Vec<u8> {
         let mut input = seeds[self.below(seeds.len())].clone();
         for _ in 0..=self.below(4) {
@@ -55,7 +55,7 @@ impl Mutator {
         bytes[start..].iter().take(1 + self.below(32)).copied().collect()
     }
 
-    /// SplitMix64.
+    /// Returns a random number below `end`, using SplitMix64.
     fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.0;
