@@ -1,8 +1,8 @@
-//! A node: connections, handlers, metadata, the hosts of the coordinators' machines, over what klamm-storage keeps.
+//! A Klamm node: connections, request handlers, cluster metadata and the hosts of the coordinator state
+//! machines, built on the partitions that `klamm-storage` manages.
 //!
-//! Reaches the world through [`klamm_host::Host`] alone, so that it also runs simulated. What
-//! it deliberately does not do: bind the HTTP port, read the command line, set up logging;
-//! the binary does.
+//! All I/O goes through [`klamm_host::Host`], so the same code also runs in simulation. This crate does not
+//! bind the HTTP port, parse the command line or set up logging. The binary does that.
 
 mod broker;
 pub mod config;

@@ -1,7 +1,10 @@
-//! What one client's requests are charged to: its quotas and its counts (ADR 0024).
+//! Charges a client's requests to its quotas and its usage counters (ADR 0024).
 //!
-//! **Invariants:** work is done and then paid for by waiting, so nobody waits for good; only partitions are refused. The
-//! first records of a connection wait for its user's earlier debts, so reconnecting gains nothing.
+//! **Invariants:**
+//! - The broker does the work first, and the client pays afterwards by waiting, so no client waits forever.
+//!   Only partition mutations are ever rejected.
+//! - A connection's first records are delayed until its user's earlier debt is paid, so reconnecting does not
+//!   avoid a quota.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,33 +19,36 @@ use klamm_security::quota::{Bucket, Quotas};
 
 use crate::observability::activity::ClientCounts;
 
-/// So long an acknowledgement waits behind a ShareFetch that was throttled.
+/// The longest that a throttled ShareFetch delays the acknowledgement that follows it.
 const SHARE_THROTTLE_MS_MAX: u64 = 500;
 
-/// Of one connection under one client id. The default is nobody's, and limits nothing.
+/// The quota state of one connection under one client id. The default value belongs to no client and limits
+/// nothing.
 #[derive(Default)]
 pub(crate) struct Account {
-    /// What the buckets were chosen by.
+    /// The quota settings from which the buckets were selected.
     settings: Option<OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>>>,
     buckets: [Option<Arc<Bucket>>; 4],
     window_ms: u32,
     is_node: AtomicBool,
-    /// When the records that it has acquired are paid for.
+    /// When the share records that the client has acquired will be paid for.
     acquires_from_ms: AtomicU64,
-    /// It has been charged for records, and so has taken its place among the clients that share its quota.
+    /// True once the client has been charged for records, which queues it among the clients that share its
+    /// quota.
     has_fetched: AtomicBool,
-    /// Bytes that it has paid for and not received yet.
+    /// Bytes that the client has paid for but not yet received.
     prepaid_bytes: AtomicU64,
     prepaid_at_ms: AtomicU64,
     pub(crate) counts: Arc<ClientCounts>,
 }
 
-/// How a fetch is paid for; the client waits for the throttle time in both cases.
+/// How a fetch is paid for. In both cases, the client waits for the throttle time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FetchPayment {
     /// The records are sent now.
     Afterwards { throttle_ms: u32 },
-    /// The response is empty. Unless the debt is very high, the next one brings the records at no further charge.
+    /// The response is empty. Unless the debt is very high, the next response carries the records at no
+    /// further charge.
     InAdvance { throttle_ms: u32 },
 }
 
@@ -71,22 +77,22 @@ impl Account {
         }
     }
 
-    /// Whether it was opened under the quotas of `image`.
+    /// Returns true if the account was opened with the quota settings in `image`.
     pub(crate) fn follows(&self, image: &MetadataImage) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.ptr_eq(image.quotas()))
     }
 
-    /// The other end has done what only nodes may: its time is free, or a default quota would hold up replicas and
-    /// transactions.
+    /// Records that the peer has made a request that only nodes may make. Its request time is then not
+    /// charged, because a default quota would otherwise delay replication and transactions.
     pub(crate) fn note_node(&self) {
         self.is_node.store(true, Ordering::Relaxed);
     }
 
-    /// Gives the milliseconds that the client has to wait for it.
+    /// Charges `amount` to `quota`, and returns the throttle time in milliseconds.
     pub(crate) fn charge(&self, quota: Quota, amount: u64, now: impl FnOnce() -> MonoMs) -> u32 {
         let Some(bucket) = self.bucket(quota) else { return 0 };
         let owed_ms = bucket.spend(amount as f64, now());
-        // Heartbeats wait for this one, too (L3).
+        // The request quota also delays heartbeats, so its throttle time is capped at one window.
         let throttle_ms = if quota == Quota::Request { owed_ms.min(self.window_ms) } else { owed_ms };
         if throttle_ms > 0 {
             self.counts.note_throttle(quota, throttle_ms);
@@ -94,7 +100,7 @@ impl Account {
         throttle_ms
     }
 
-    /// A thread has worked for the client since then; its next request pays (L6).
+    /// Charges the thread time since `began_us` to the request quota. The client's next request pays for it.
     pub(crate) fn note_work(&self, host: &impl Host, began_us: u64) {
         if let Some(bucket) = self.bucket(Quota::Request) {
             let now_us = host.mono_us();
@@ -102,31 +108,34 @@ impl Account {
         }
     }
 
-    /// Does `work` for the client, outside its connection's turns.
+    /// Runs `work` outside the connection's task, and charges its time to the client.
     pub(crate) fn timed<T>(&self, host: &impl Host, work: impl FnOnce() -> T) -> T {
-        let (began_us, done) = (self.bucket(Quota::Request).map(|_| host.mono_us()), work());
+        let began_us = self.bucket(Quota::Request).map(|_| host.mono_us());
+        let done = work();
         began_us.inspect(|began_us| self.note_work(host, *began_us));
         done
     }
 
-    /// The same on a thread of `pool`.
+    /// Like [`QuotaAccount::timed`], but runs `work` on a thread of `pool`.
     pub(crate) async fn offload<T: Send + 'static>(
         self: &Arc<Self>,
         host: &impl Host,
         pool: Pool,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let (account, its_host) = (self.clone(), host.clone());
+        let account = self.clone();
+        let its_host = host.clone();
         host.offload(pool, move || account.timed(&its_host, work)).await
     }
 
-    /// What a fetch can take and have paid within a window. At least 1, for which it gets one batch.
+    /// Returns how many bytes a fetch can take and still pay for within one window. The result is at least 1,
+    /// which is enough to get one batch.
     pub(crate) fn fetch_bytes_max(&self, host: &impl Host) -> u64 {
         let soon = || host.mono().plus_ms(self.window_ms.into());
         self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(soon()) as u64).max(1))
     }
 
-    /// Charges a fetch that has found `bytes` of records.
+    /// Charges a fetch that found `bytes` of records.
     pub(crate) fn pay_for_fetch(&self, bytes: u64, now: impl FnOnce() -> MonoMs) -> FetchPayment {
         let Some(bucket) = self.bucket(Quota::Fetch) else {
             return FetchPayment::Afterwards { throttle_ms: 0 };
@@ -149,7 +158,8 @@ impl Account {
         FetchPayment::Afterwards { throttle_ms: self.charge(Quota::Fetch, bytes - covered_bytes, || now) }
     }
 
-    /// As [`Account::fetch_bytes_max`] for a ShareFetch; 0 until the last one is paid for.
+    /// Like [`QuotaAccount::fetch_bytes_max`], but for a ShareFetch. Returns 0 until the previous ShareFetch
+    /// is paid for.
     pub(crate) fn acquired_bytes_max(&self, host: &impl Host) -> u64 {
         if let Some(bucket) = self.bucket(Quota::Fetch)
             && !self.has_fetched.swap(true, Ordering::Relaxed)
@@ -161,8 +171,11 @@ impl Account {
         if is_paid { self.fetch_bytes_max(host) } else { 0 }
     }
 
-    /// Gives the throttle time of a ShareFetch. Its next records wait out the debt, and the connection does not: locks
-    /// would end with their acknowledgements unread, and records that are done would spend their attempts (F9).
+    /// Charges a ShareFetch, and returns its throttle time.
+    ///
+    /// The client's next records are delayed until the debt is paid, but the connection is not. If it were,
+    /// acquisition locks would expire while their acknowledgements were still unread, and records that were
+    /// already processed would use up their delivery attempts.
     pub(crate) fn charge_acquired(&self, bytes: u64, now: MonoMs) -> u32 {
         if bytes > 0 {
             let paid_at = now.plus_ms(self.charge(Quota::Fetch, bytes, || now).into());
@@ -171,7 +184,8 @@ impl Account {
         MonoMs(self.acquires_from_ms.load(Ordering::Relaxed)).since_ms(now).min(SHARE_THROTTLE_MS_MAX) as u32
     }
 
-    /// For a request that creates or deletes partitions. One that `may_be_refused` knows THROTTLING_QUOTA_EXCEEDED.
+    /// Starts the accounting for a request that creates or deletes partitions. `may_be_rejected` is true if
+    /// the request's version supports `THROTTLING_QUOTA_EXCEEDED`.
     pub(crate) fn mutations(&self, may_be_refused: bool, now: MonoMs) -> Mutations<'_> {
         Mutations { account: self, may_be_refused, now, admitted_count: 0, has_refused: false }
     }
@@ -194,8 +208,10 @@ impl Drop for Account {
     }
 }
 
-/// The partitions of one request (L7). They are paid before the controller is asked, so that many connections get no more
-/// than one, and what it refuses is given back.
+/// The partition mutations of one request.
+///
+/// They are charged before the request goes to the controller, so that many connections cannot get more than
+/// a single one. Mutations that the controller rejects are refunded.
 pub(crate) struct Mutations<'a> {
     account: &'a Account,
     may_be_refused: bool,
@@ -205,7 +221,7 @@ pub(crate) struct Mutations<'a> {
 }
 
 impl Mutations<'_> {
-    /// Whether a topic's change of so many partitions may go on.
+    /// Returns true if a change to `count` partitions of a topic may proceed, and charges for it.
     pub(crate) fn admit(&mut self, count: u64) -> bool {
         let Some(bucket) = self.account.bucket(Quota::Mutation).filter(|_| count > 0) else { return true };
         if self.may_be_refused && bucket.spend(0.0, self.now) > 0 {
@@ -217,7 +233,8 @@ impl Mutations<'_> {
         true
     }
 
-    /// So many were changed; gives the answer's throttle time.
+    /// Refunds all but the `done_count` mutations that were applied, and returns the response's throttle
+    /// time.
     pub(crate) fn settle(self, done_count: u64) -> i32 {
         let Some(bucket) = self.account.bucket(Quota::Mutation) else { return 0 };
         bucket.spend(-(self.admitted_count.saturating_sub(done_count) as f64), self.now);

@@ -1,12 +1,13 @@
-//! Fetch sessions (KIP-227): what a consumer reads is remembered, so that a request names only
-//! what changed and an answer carries only what is new.
+//! Fetch sessions (KIP-227). The broker remembers which partitions a consumer reads, so that a request lists
+//! only what changed and a response carries only what is new.
 //!
-//! Pure: time is an argument, ids come from the caller. What it deliberately does not
-//! do: read anything.
+//! This module is pure: the caller supplies the time and the session ids. It does not read any records.
 //!
-//! **Invariants:** a session's epoch grows by one with each request and wraps to 1; at
-//! most `slots_max` sessions exist, with [`PARTITIONS_MAX`] partitions in all; partitions are answered in the order of the session,
-//! and one that had records moves to the end so that no partition starves.
+//! **Invariants:**
+//! - A session's epoch increases by one with each request and wraps around to 1.
+//! - There are at most `slots_max` sessions, with at most [`PARTITIONS_MAX`] partitions in total.
+//! - Partitions are served in session order. A partition that returned records moves to the end, so that no
+//!   partition starves.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,22 +17,24 @@ use klamm_protocol::time::MonoMs;
 
 use klamm_storage::read::plan::{FetchKey, FetchWanted};
 
-/// A session that was not used for this long may make room for a new one
-/// (Kafka's `min.incremental.fetch.session.eviction.ms`, fixed there too).
+/// A session that has been unused for this long may be evicted for a new one. This is Kafka's
+/// `min.incremental.fetch.session.eviction.ms`, which is also a constant there.
 const EVICTION_MS: u64 = 120_000;
 
-/// The partitions of all sessions together, about 100 MiB. Beyond that, clients fetch without a session.
+/// The limit on partitions across all sessions, which take about 100 MiB. Beyond it, clients fetch without a
+/// session.
 const PARTITIONS_MAX: usize = 500_000;
 
-/// A session may have so many partitions more than the cluster: this broker may not have heard of them yet.
+/// How many more partitions a session may have than the cluster has. The extra ones may be partitions that
+/// this broker does not know about yet.
 pub(crate) const UNKNOWN_PARTITIONS_MAX: usize = 1_000;
 
 /// The epoch that opens a session.
 const INITIAL_EPOCH: i32 = 0;
-/// The epoch that closes one, or wants none.
+/// The epoch that closes a session, or requests a fetch without one.
 const FINAL_EPOCH: i32 = -1;
 
-/// What the client last heard of a partition.
+/// The offsets of a partition that were last sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Told {
     high_watermark: i64,
@@ -45,7 +48,7 @@ struct Cached {
     told: Option<Told>,
 }
 
-/// One session's partitions in order.
+/// The partitions of one session, in order.
 #[derive(Debug, Default)]
 pub(crate) struct SessionState {
     next_epoch: i32,
@@ -55,9 +58,9 @@ pub(crate) struct SessionState {
     order: BTreeMap<u64, Cached>,
 }
 
-/// Of a partition that is named again, the last entry counts, in the place of the first.
+/// Removes duplicate partitions. The last entry for a partition wins, and takes the position of the first.
 pub(crate) fn each_once(mut wanted: Vec<(FetchKey, FetchWanted)>) -> Vec<(FetchKey, FetchWanted)> {
-    // As clients usually write it.
+    // Fast path: clients usually send the partitions sorted.
     if wanted.is_sorted_by(|(one, _), (next, _)| one < next) {
         return wanted;
     }
@@ -70,29 +73,29 @@ pub(crate) fn each_once(mut wanted: Vec<(FetchKey, FetchWanted)>) -> Vec<(FetchK
     wanted
 }
 
-/// Why a session request is refused.
+/// The reason why a session request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionError {
-    /// FETCH_SESSION_ID_NOT_FOUND
+    /// `FETCH_SESSION_ID_NOT_FOUND`
     NotFound,
-    /// INVALID_FETCH_SESSION_EPOCH
+    /// `INVALID_FETCH_SESSION_EPOCH`
     InvalidEpoch,
-    /// FETCH_SESSION_TOPIC_ID_ERROR
+    /// `FETCH_SESSION_TOPIC_ID_ERROR`
     TopicIdError,
 }
 
-/// How a request is answered.
+/// Determines which partitions a response includes.
 #[derive(Clone, Debug)]
 pub(crate) enum FetchContext {
-    /// Everything that was asked for; no session.
+    /// All requested partitions, without a session.
     Sessionless,
-    /// Everything that was asked for; the session is new.
+    /// All requested partitions, in a new session.
     Full { session_id: i32, session: Arc<Mutex<SessionState>> },
-    /// Only what changed.
+    /// Only the partitions that changed.
     Incremental { session_id: i32, session: Arc<Mutex<SessionState>> },
 }
 
-/// What a request says of its session.
+/// The session fields of a Fetch request.
 #[derive(Clone, Debug)]
 pub(crate) struct SessionRequest {
     pub(crate) session_id: i32,
@@ -111,7 +114,7 @@ struct Slot {
     partition_count: usize,
 }
 
-/// Every session of the broker.
+/// All fetch sessions of the broker.
 #[derive(Default)]
 pub(crate) struct FetchSessions {
     slots_max: usize,
@@ -124,18 +127,19 @@ impl FetchSessions {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.by_id.lock().expect("nothing panics in here").len()
+        self.by_id.lock().expect("lock is not poisoned").len()
     }
 
     /// Resolves a request to its context and the partitions to read, in order.
-    /// `draw` gives random ids; 0 and negative ones are passed over.
+    ///
+    /// `random_id` generates candidate session ids. Zero and negative ids are skipped.
     pub(crate) fn resolve(
         &self,
         now: MonoMs,
         request: SessionRequest,
         mut draw: impl FnMut() -> i32,
     ) -> Result<(FetchContext, Vec<(FetchKey, FetchWanted)>), SessionError> {
-        let mut by_id = self.by_id.lock().expect("nothing panics in here");
+        let mut by_id = self.by_id.lock().expect("lock is not poisoned");
         if request.epoch == FINAL_EPOCH || request.epoch == INITIAL_EPOCH {
             by_id.remove(&request.session_id);
             if request.epoch == FINAL_EPOCH
@@ -168,7 +172,7 @@ impl FetchSessions {
         slot.last_used = now;
         let session = slot.session.clone();
         drop(by_id);
-        let mut state = session.lock().expect("nothing panics in here");
+        let mut state = session.lock().expect("lock is not poisoned");
         if state.next_epoch != request.epoch {
             return Err(SessionError::InvalidEpoch);
         }
@@ -184,7 +188,7 @@ impl FetchSessions {
             state.put(key, wanted);
         }
         if state.order.is_empty() {
-            // Nothing is left to remember: the client gets session id 0 and begins anew, as in Kafka.
+            // The session is empty. As in Kafka, the client gets session id 0 and starts over.
             drop(state);
             self.close(request.session_id);
             return Ok((FetchContext::Sessionless, Vec::new()));
@@ -199,12 +203,13 @@ impl FetchSessions {
     }
 
     pub(crate) fn close(&self, session_id: i32) {
-        self.by_id.lock().expect("nothing panics in here").remove(&session_id);
+        self.by_id.lock().expect("lock is not poisoned").remove(&session_id);
     }
 
-    /// Notes a session's new size. One that has grown too large is closed, and its client goes on without a session.
+    /// Records a session's new size. A session that has grown too large is closed, and its client continues
+    /// without one.
     fn resize(&self, session_id: i32, count: usize, count_max: usize) -> Result<(), SessionError> {
-        let mut by_id = self.by_id.lock().expect("nothing panics in here");
+        let mut by_id = self.by_id.lock().expect("lock is not poisoned");
         let slot = by_id.get_mut(&session_id).ok_or(SessionError::NotFound)?;
         let has_grown = count > std::mem::replace(&mut slot.partition_count, count);
         if has_grown && (count > count_max || partition_count(&by_id) > PARTITIONS_MAX) {
@@ -216,7 +221,7 @@ impl FetchSessions {
 }
 
 impl FetchContext {
-    /// The id that the response carries.
+    /// Returns the session id for the response.
     pub(crate) fn session_id(&self) -> i32 {
         match self {
             Self::Sessionless => 0,
@@ -224,24 +229,24 @@ impl FetchContext {
         }
     }
 
-    /// True if the partition belongs into the response; remembers what the client is told.
+    /// Returns true if the partition belongs in the response, and records what the client is sent.
     pub(crate) fn tell(&self, key: &FetchKey, answer: Answer) -> bool {
         let (session, is_incremental) = match self {
             Self::Sessionless => return true,
             Self::Full { session, .. } => (session, false),
             Self::Incremental { session, .. } => (session, true),
         };
-        session.lock().expect("nothing panics in here").tell(key, answer) || !is_incremental
+        session.lock().expect("lock is not poisoned").tell(key, answer) || !is_incremental
     }
 }
 
-/// What a response says of one partition, as far as sessions care.
+/// The parts of a partition's fetch result that matter to a session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer {
     pub(crate) has_records: bool,
-    /// An error, a diverging epoch or a preferred replica: told every time.
+    /// True for an error, a diverging epoch or a preferred replica. These are always sent.
     pub(crate) is_special: bool,
-    /// An error: the next answer is told whatever it says.
+    /// True for an error. The partition's next result is then sent, whatever it contains.
     pub(crate) is_error: bool,
     pub(crate) high_watermark: i64,
     pub(crate) log_start_offset: i64,
@@ -283,8 +288,11 @@ impl SessionState {
     }
 }
 
-/// True if there is room for one more of `size` partitions, after evicting the longest unused session if nobody has used
-/// it for long, or else the smallest of those that are not new if it is smaller: it saves less.
+/// Returns true if a new session with `size` partitions fits, evicting one session if necessary.
+///
+/// The least recently used session is evicted if it has been idle for longer than [`EVICTION_MS`]. Otherwise
+/// the smallest session that is older than that is evicted, provided that it is smaller than the new one and
+/// therefore saves less traffic.
 fn make_room(by_id: &mut BTreeMap<i32, Slot>, slots_max: usize, size: usize, now: MonoMs) -> bool {
     let has_room = |by_id: &BTreeMap<i32, Slot>| {
         by_id.len() < slots_max && partition_count(by_id) + size <= PARTITIONS_MAX
@@ -346,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_remembers_and_tells_only_what_changed() {
+    fn incremental_responses_include_only_changed_partitions() {
         let sessions = FetchSessions::new(10);
         let now = MonoMs(0);
         let (context, all) =
@@ -354,19 +362,19 @@ mod tests {
         assert_eq!(context.session_id(), 9);
         assert_eq!(order(&all), [(0, 5), (1, 6), (2, 7)]);
         for partition in 0..3 {
-            assert!(context.tell(&key(partition), quiet(1)), "a full answer tells everything");
+            assert!(context.tell(&key(partition), quiet(1)), "a full response includes every partition");
         }
         let (context, all) = sessions.resolve(now, request(9, 1, &[(1, 8)], &[2]), || 0).unwrap();
         assert_eq!(order(&all), [(0, 5), (1, 8)]);
-        assert!(!context.tell(&key(0), quiet(1)), "nothing new");
-        assert!(context.tell(&key(1), quiet(2)), "a new watermark");
+        assert!(!context.tell(&key(0), quiet(1)), "nothing changed");
+        assert!(context.tell(&key(1), quiet(2)), "the high watermark changed");
         assert!(context.tell(&key(0), Answer { has_records: true, ..quiet(1) }));
         let (_, all) = sessions.resolve(now, request(9, 2, &[], &[]), || 0).unwrap();
-        assert_eq!(order(&all), [(1, 8), (0, 5)], "who had records goes to the end");
+        assert_eq!(order(&all), [(1, 8), (0, 5)], "a partition that returned records moves to the end");
     }
 
     #[test]
-    fn an_error_is_told_again_and_so_is_what_follows_it() {
+    fn errors_are_always_sent_and_so_is_the_next_result() {
         let sessions = FetchSessions::new(10);
         let (context, _) = sessions.resolve(MonoMs(0), request(0, 0, &[(0, 0)], &[]), || 4).unwrap();
         let error = Answer { is_special: true, is_error: true, ..quiet(-1) };
@@ -378,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_without_partitions_ends() {
+    fn a_session_without_partitions_is_closed() {
         let sessions = FetchSessions::new(10);
         sessions.resolve(MonoMs(0), request(0, 0, &[(0, 0)], &[]), || 4).unwrap();
         let (context, all) = sessions.resolve(MonoMs(0), request(4, 1, &[], &[0]), || 0).unwrap();
@@ -386,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_ids_and_epochs_are_refused() {
+    fn invalid_session_ids_and_epochs_are_rejected() {
         let sessions = FetchSessions::new(10);
         let refused = |r| sessions.resolve(MonoMs(0), r, || 3).err();
         assert_eq!(refused(request(3, 1, &[], &[])), Some(SessionError::NotFound));
@@ -395,11 +403,11 @@ mod tests {
         let by_id = SessionRequest { uses_topic_ids: true, ..request(3, 1, &[], &[]) };
         assert_eq!(refused(by_id), Some(SessionError::TopicIdError));
         assert_eq!(refused(request(3, -1, &[], &[])), None);
-        assert_eq!(refused(request(3, 1, &[], &[])), Some(SessionError::NotFound), "closed");
+        assert_eq!(refused(request(3, 1, &[], &[])), Some(SessionError::NotFound), "the session was closed");
     }
 
     #[test]
-    fn a_larger_session_takes_the_place_of_a_smaller_one_that_is_not_new() {
+    fn a_larger_session_evicts_a_smaller_old_one() {
         let sessions = FetchSessions::new(2);
         let mut next = 0;
         let mut open = |now, size| {
@@ -414,7 +422,7 @@ mod tests {
         for (session, epoch) in [(1, 1), (2, 1)] {
             sessions.resolve(MonoMs(EVICTION_MS), request(session, epoch, &[], &[]), || 0).unwrap();
         }
-        assert_eq!(open(EVICTION_MS, 9), 0, "both are new");
+        assert_eq!(open(EVICTION_MS, 9), 0, "both sessions are too new to evict");
         assert_eq!(open(EVICTION_MS + 1, 2), 0, "no larger than the smallest");
         assert_eq!(open(EVICTION_MS + 1, 3), 3);
         let refused = sessions.resolve(MonoMs(EVICTION_MS + 1), request(2, 2, &[], &[]), || 0).err();
@@ -422,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_entry_of_a_partition_counts() {
+    fn the_last_entry_for_a_duplicate_partition_wins() {
         let named = |partitions: &[(i32, i64)]| {
             let wanted = partitions.iter().map(|(partition, offset)| (key(*partition), wanted(*offset)));
             order(&each_once(wanted.collect()))
@@ -433,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_cache_gives_no_session_until_one_is_old() {
+    fn a_full_cache_creates_no_session_until_one_is_idle() {
         let sessions = FetchSessions::new(1);
         let mut next = 0;
         let mut open = |now| {
@@ -449,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_and_all_sessions_together_are_bounded_in_partitions() {
+    fn partition_counts_are_limited_per_session_and_in_total() {
         let sessions = FetchSessions::new(10);
         let resolve = |id, epoch, partitions: std::ops::Range<usize>, partition_count_max| {
             let partitions: Vec<_> = partitions.map(|index| (index as i32, 0)).collect();

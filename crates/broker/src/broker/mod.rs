@@ -1,4 +1,5 @@
-//! What the parts of one broker share. Whoever starts and stops them is [`node`](crate::node::running).
+//! The state that all parts of a broker share. [`node::running`](crate::node::running) starts and stops those
+//! parts.
 
 pub(crate) mod account;
 pub(crate) mod fetch_sessions;
@@ -47,14 +48,14 @@ use klamm_storage::removals::Removals;
 use klamm_storage::shared::SharedPartitions;
 use klamm_storage::throttle::Throttle;
 
-/// Instead of a node: there is none.
+/// The node id that means "no node".
 const NO_NODE: NodeId = NodeId(-1);
-/// How long a follower's fetch confirms its leader. An idle follower fetches twice a second.
+/// How long a follower's fetch counts as confirmation of the leader. An idle follower fetches twice a second.
 const FOLLOWED_MS_MAX: u64 = 3_000;
-/// How often a request that waits for its followers' confirmation looks again.
+/// How often a request checks whether the followers have confirmed this broker's leadership.
 const CONFIRMATION_POLL_MS: u64 = 100;
 
-/// What the parts of one broker share.
+/// The state that all parts of a broker share.
 pub struct Broker<H: Host> {
     pub(crate) host: H,
     pub(crate) config: Arc<BrokerConfig>,
@@ -64,10 +65,10 @@ pub struct Broker<H: Host> {
     pub(crate) layers: Arc<ArcSwap<ConfigLayers>>,
     pub(crate) controller: ControllerClient<H>,
     pub(crate) security: Arc<Security>,
-    /// `None` where everybody may do everything.
+    /// `None` if authorization is disabled.
     pub(crate) authorizing: Option<Authorizing>,
     pub(crate) brokers: Brokers<H>,
-    /// In a cluster whose controllers are other nodes.
+    /// Present if the cluster's controllers are other nodes.
     pub(crate) membership: Option<Membership>,
     pub(crate) follower: FollowerHandle,
     pub(crate) producer_ids: ProducerIds,
@@ -80,6 +81,7 @@ pub struct Broker<H: Host> {
     pub(crate) limits: Arc<ConnectionLimits>,
     pub(crate) unfinished: Arc<UnfinishedRequests>,
     pub(crate) ip_overrides: IpOverrides,
+    /// Enforces the broker-wide `max.connection.creation.rate`.
     pub(crate) beginnings: Mutex<Throttle>,
     pub(crate) metrics: Metrics,
     pub(crate) quotas: Quotas,
@@ -90,20 +92,21 @@ pub struct Broker<H: Host> {
     pub(crate) shared: Arc<SharedPartitions>,
     pub(crate) isr_changes: IsrChanges,
     pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
-    /// Of topics that clients ask for and that cannot be created.
+    /// Rate-limits log messages about topics that clients request but that cannot be created.
     pub(crate) creation_complaints: Complaints,
-    /// Of lists from which long ids are left out.
+    /// Rate-limits log messages about long ids that are omitted from list responses.
     pub(crate) list_complaints: Complaints,
     pub(crate) is_stopping: AtomicBool,
 }
 
 impl<H: Host> Broker<H> {
-    /// The metrics as `/metrics` answers them.
+    /// Renders the body of a `/metrics` response.
     #[must_use]
     pub fn render_metrics(&self) -> String {
         let metrics = &self.metrics;
-        // Sizes are listed anew each time: of two scrapes at once one would see half of them.
-        let _turn = metrics.scrape.lock().expect("nothing panics in here");
+        // Each scrape rebuilds the log size series. Without the lock, a concurrent scrape could see only some
+        // of them.
+        let _turn = metrics.scrape.lock().expect("lock is not poisoned");
         let as_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         metrics.connections.set(as_gauge(self.limits.count()));
         metrics.fetch_sessions.set(as_gauge(self.fetch_sessions.count()));
@@ -131,16 +134,16 @@ impl<H: Host> Broker<H> {
         self.render_labelled() + &metrics.render()
     }
 
-    /// What no registry keeps.
+    /// Renders the metrics that are not stored in the registry.
     fn render_labelled(&self) -> String {
         let mut out = Exposition::default();
         self.activity.render(&mut out);
         self.in_flight.render(&mut out);
         self.security.render(&mut out, self.host.wall());
-        out.family("denials", "counter", "Rights that were asked for and refused");
+        out.family("denials", "counter", "Authorization checks that were denied");
         out.sample("_total", &[], self.authorizing.as_ref().map_or(0, Authorizing::denial_count));
         self.telemetry.series().render(&mut out, self.host.mono());
-        out.family("flush_seconds", "summary", "Flushes that somebody has waited for, and their time");
+        out.family("flush_seconds", "summary", "Number and duration of flushes that a caller waited for");
         for dir in self.dirs.states() {
             let [count, took_us] = dir.flushes();
             out.timed(&[("directory", &dir.path.to_string_lossy())], count, took_us);
@@ -158,9 +161,11 @@ impl<H: Host> Broker<H> {
         out.text
     }
 
-    /// On a node that is its own controller there is no other replica.
+    /// Updates the replication gauges. They do not apply to a standalone node, which has no other replicas.
     fn set_replication_metrics(&self, image: &MetadataImage) {
-        let (mut led, mut under_replicated, mut under_min_isr) = (0, 0, 0);
+        let mut led = 0;
+        let mut under_replicated = 0;
+        let mut under_min_isr = 0;
         for topic in self.topics.load().topics() {
             for partition in topic.partitions.load().iter().flatten().filter(|one| one.is_led()) {
                 let standing = partition.standing();
@@ -177,25 +182,26 @@ impl<H: Host> Broker<H> {
         self.metrics.offline_partitions.set(i64::try_from(offline).unwrap_or(i64::MAX));
     }
 
-    /// Nothing may wait any longer.
+    /// Returns true once shutdown has begun. From then on, no request may keep waiting.
     pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::SeqCst)
     }
 
-    /// Why clients should not be sent here, if so.
+    /// Returns the reason why clients should not be sent to this broker, or `None` if it is ready.
     #[must_use]
     pub fn not_ready_because(&self) -> Option<&'static str> {
         if self.is_stopping() {
             Some("stopping")
         } else if self.controller.has_failed() {
-            Some("the metadata log failed; see the log, then restart")
+            Some("the metadata log failed; check this node's log output, then restart it")
         } else {
             let why = self.membership.as_ref()?.not_ready_because()?;
             self.controller.remote()?.observed().borrow().not_ready_because().or(Some(why))
         }
     }
 
-    /// Why another node should not be restarted yet, if so: this one is not ready, or has not caught up.
+    /// Returns the reason why it is not yet safe to restart another node, or `None` if it is safe. It is not
+    /// safe while this node is not ready or has not caught up.
     #[must_use]
     pub fn not_synced_because(&self) -> Option<String> {
         if let Some(reason) = self.not_ready_because() {
@@ -231,8 +237,10 @@ impl<H: Host> Broker<H> {
         self.follower.wait_for(|| self.image.load().broker(node).is_some_and(|own| !own.is_fenced)).await;
     }
 
-    /// True if this broker would learn at once that `partition` has another leader. Heartbeats alone do not show that: they
-    /// continue on a full disk, where the broker hands its partitions over and cannot store the metadata that says so.
+    /// Returns true if this broker would learn immediately that `partition` has a new leader.
+    ///
+    /// Heartbeats alone do not prove that. They continue when the disk is full, although the broker then
+    /// hands over its partitions and cannot store the metadata that records the change.
     fn trusts_its_role(&self, partition: &Partition, now: MonoMs) -> bool {
         let (Some(membership), Some(controller)) = (&self.membership, self.controller.remote()) else {
             return true;
@@ -242,19 +250,21 @@ impl<H: Host> Broker<H> {
             && controller.observed().borrow().not_synced_because(None).is_none()
     }
 
-    /// False if another broker may have taken over `partition` without this one knowing, as after a long pause.
+    /// Returns false if another broker may have taken over `partition` without this one knowing, for example
+    /// after a long pause.
     pub(crate) fn is_leadership_recent(&self, partition: &Partition) -> bool {
         if partition.is_alone() {
             return true;
         }
         let now = self.host.mono();
-        // The followers vouch for it while no controller can be reached.
+        // While no controller is reachable, fetches from the followers confirm the leadership.
         self.trusts_its_role(partition, now)
             || partition.is_leadership_confirmed_since(now)
             || partition.followed_at().is_some_and(|at| now.since_ms(at) <= FOLLOWED_MS_MAX)
     }
 
-    /// True if no other broker led `partition` at `since`. Without the controller this waits for the followers.
+    /// Returns true if no other broker led `partition` at `since`. If the controller is unreachable, this
+    /// waits for the followers to confirm it.
     pub(crate) async fn confirm_leadership(&self, partition: &Partition, since: MonoMs) -> bool {
         if partition.is_alone() {
             return true;
@@ -271,7 +281,8 @@ impl<H: Host> Broker<H> {
         }
     }
 
-    /// Whom clients may ask for what a controller does: any broker, as each forwards it.
+    /// Returns the controller id to report to clients. Any live broker will do, because every broker forwards
+    /// admin requests to the controller.
     pub(crate) fn controller_id(&self, image: &MetadataImage) -> NodeId {
         let own = self.config.node_id;
         let is_own = self.controller.remote().is_none() || image.is_active(own);
@@ -279,8 +290,8 @@ impl<H: Host> Broker<H> {
         if is_own { own } else { alive().unwrap_or(NO_NODE) }
     }
 
-    /// Notes a new connection; when it may begin by `max.connection.creation.rate`, the broker's and its listener's.
-    /// A second's worth may come at once.
+    /// Records a new connection, and returns when it may start under the broker's and the listener's
+    /// `max.connection.creation.rate`. A burst of up to one second's worth of connections is not delayed.
     pub(crate) fn may_begin_at(
         &self,
         listener: &str,
@@ -291,18 +302,19 @@ impl<H: Host> Broker<H> {
         let mut on_time = its_beginnings.note(1, its_rate as f64, now);
         if !self.is_protected(listener) {
             let rate = self.layers.load().integer("max.connection.creation.rate").unwrap_or(i64::MAX);
-            let mut beginnings = self.beginnings.lock().expect("nothing panics in here");
+            let mut beginnings = self.beginnings.lock().expect("lock is not poisoned");
             on_time = on_time.max(beginnings.note(1, rate as f64, now));
         }
         MonoMs(on_time.0.saturating_sub(1_000))
     }
 
-    /// As in Kafka, of several listeners the brokers' own is free of the limits for all: replicas and operators get in by it.
+    /// Returns true if `listener` is exempt from the broker-wide limits. As in Kafka, the inter-broker
+    /// listener is exempt when there are several listeners, so that replicas and operators can still connect.
     fn is_protected(&self, listener: &str) -> bool {
         self.config.listeners.len() > 1 && self.config.inter_broker_listener_name == listener
     }
 
-    /// What `max.connections` and its kin allow now for a connection from `ip`.
+    /// Returns the current limits from `max.connections` and related settings for a connection from `ip`.
     pub(crate) fn allowed_connections(&self, listener: &str, ip: IpAddr) -> Allowed {
         let layers = self.layers.load();
         let count = |name| match layers.integer(name) {

@@ -1,6 +1,7 @@
-//! Producer ids in blocks from the metadata log: never given twice, also across restarts.
+//! Allocates producer ids from blocks that are reserved in the metadata log. No id is issued twice, even
+//! across restarts.
 //!
-//! **Invariant:** an id is given out only from a block that this process was given.
+//! **Invariant:** an id is only issued from a block that the controller allocated to this process.
 
 use klamm_cluster::controller::{BrokerIdentity, ProducerIdBlock, questions};
 use klamm_protocol::ids::ProducerId;
@@ -10,10 +11,10 @@ use crate::kraft::client::ControllerClient;
 use crate::kraft::error::Unanswered;
 use klamm_host::Host;
 
-/// The ids left of the present block.
+/// The remaining ids of the current block.
 pub(crate) struct ProducerIds {
     identity: BrokerIdentity,
-    /// Held across the question to the controller, so that one block is fetched at a time.
+    /// The lock is held during the request to the controller, so that only one block is fetched at a time.
     block: Mutex<Block>,
 }
 
@@ -28,7 +29,7 @@ impl ProducerIds {
         Self { identity, block: Mutex::default() }
     }
 
-    /// An id that nobody had before.
+    /// Returns a producer id that has never been issued before.
     pub(crate) async fn next<H: Host>(
         &self,
         controller: &ControllerClient<H>,

@@ -1,4 +1,5 @@
-//! What is counted of share groups. Counters are the broker's; gauges are by group and topic, and made for each scrape.
+//! Share group metrics. Counters are broker-wide. Gauges are labelled by group and topic, and computed on
+//! each scrape.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use prometheus_client::metrics::counter::Counter;
 use super::partition::LivePartition;
 use crate::observability::exposition::{Exposition, OTHER, label};
 
-/// Pairs of group and topic with series of their own; the others are added up.
+/// The limit on (group, topic) pairs that get their own series. The remaining pairs are summed into one.
 const SERIES_MAX: usize = 1_000;
 
 const REASONS: [(Reason, &str); 5] = [
@@ -25,7 +26,7 @@ pub(crate) struct ShareMetrics {
     pub(crate) delivered: Counter,
     acknowledged: Counter,
     pub(crate) expired_locks: Counter,
-    /// By [`Reason`].
+    /// Indexed by the archive reason.
     archived: [Counter; REASONS.len()],
     pub(crate) dead_letters: Counter,
     pub(crate) bare_dead_letters: Counter,
@@ -49,29 +50,33 @@ impl ShareMetrics {
         partitions: &[Arc<LivePartition>],
     ) {
         for (name, help, counter) in [
-            ("share_delivered_records", "Deliveries to members of share groups", &self.delivered),
+            ("share_delivered_records", "Record deliveries to share group members", &self.delivered),
             ("share_acknowledged_records", "Records that members have accepted", &self.acknowledged),
-            ("share_expired_locks", "Records whose lock has run out", &self.expired_locks),
+            ("share_expired_locks", "Records whose acquisition lock expired", &self.expired_locks),
             ("share_dead_letters", "Records written to dead-letter topics", &self.dead_letters),
             (
                 "share_bare_dead_letters",
-                "Dead letters that lack the record to be copied",
+                "Dead letters written without a copy of the original record",
                 &self.bare_dead_letters,
             ),
-            ("share_failed_dead_letters", "Dead letters that were given up", &self.failed_dead_letters),
-            ("share_failed_writes", "Failed writes of share partitions' state", &self.failed_writes),
+            (
+                "share_failed_dead_letters",
+                "Dead letters that could not be written",
+                &self.failed_dead_letters,
+            ),
+            ("share_failed_writes", "Failed writes of share partition state", &self.failed_writes),
             ("share_fetch_wakeups", "Times that a waiting ShareFetch was woken", &self.fetch_wakeups),
         ] {
             out.family(name, "counter", help);
             out.sample("_total", &[], counter.get());
         }
-        out.family("share_archived_records", "counter", "Offsets that left delivery without being accepted");
+        out.family("share_archived_records", "counter", "Offsets that were archived without being accepted");
         for (reason, name) in REASONS {
             out.sample("_total", &[("reason", name)], self.archived[reason as usize].get());
         }
-        out.family("share_sessions", "gauge", "Share sessions now open");
+        out.family("share_sessions", "gauge", "Open share sessions");
         out.sample("", &[], session_count);
-        out.family("share_partitions", "gauge", "Share partitions now loaded");
+        out.family("share_partitions", "gauge", "Loaded share partitions");
         out.sample("", &[], partitions.len());
         render_windows(out, partitions);
     }
@@ -91,8 +96,8 @@ fn render_windows(out: &mut Exposition, partitions: &[Arc<LivePartition>]) {
         }
     }
     let gauges = [
-        ("share_in_flight_records", "Records that are locked for a member"),
-        ("share_available_records", "Records that wait to be delivered again"),
+        ("share_in_flight_records", "Records that are acquired by a member"),
+        ("share_available_records", "Records that are waiting to be redelivered"),
         ("share_lag", "Offsets that are neither acknowledged nor archived"),
     ];
     for (index, (name, help)) in gauges.into_iter().enumerate() {

@@ -1,8 +1,9 @@
-//! What this broker has in memory of share groups' work (KIP-932): sessions, and share partitions with who waits for them.
+//! The broker's in-memory state for share groups (KIP-932): share sessions, share partitions and the requests
+//! that wait on them.
 //!
-//! What it deliberately does not do: read, write, wait, or keep time; [`crate::share`] does.
+//! This module does not read, write, wait or run timers. [`crate::share`] does that.
 //!
-//! **Invariant:** of each key at most one share partition has not ended.
+//! **Invariant:** each key has at most one share partition that has not been closed.
 
 pub(crate) mod metrics;
 pub(crate) mod outbox;
@@ -22,28 +23,29 @@ use outbox::Outbox;
 use partition::LivePartition;
 use sessions::{ConnectionId, Member, Sessions};
 
-/// See the module.
+/// The share sessions and the loaded share partitions of this broker.
 #[derive(Default)]
 pub(crate) struct InFlight {
     sessions: Mutex<Sessions>,
     partitions: Mutex<BTreeMap<ShareKey, Arc<LivePartition>>>,
     pub(crate) outbox: Outbox,
     pub(crate) metrics: ShareMetrics,
-    /// Of what goes wrong for many share partitions at once.
+    /// Rate-limits log messages about errors that affect many share partitions at once.
     pub(crate) complaints: Complaints,
 }
 
 impl InFlight {
     pub(crate) fn sessions(&self) -> MutexGuard<'_, Sessions> {
-        self.sessions.lock().expect("nothing panics in here")
+        self.sessions.lock().expect("lock is not poisoned")
     }
 
-    /// The share partition of `key`, if somebody has fetched from it.
+    /// Returns the share partition for `key`, if a member has fetched from it.
     pub(crate) fn get(&self, key: &ShareKey) -> Option<Arc<LivePartition>> {
         self.partitions().get(key).cloned()
     }
 
-    /// The one over `log` as it is led now, and whether it is new: then the caller has it loaded.
+    /// Returns the share partition for the current leadership of `log`, and whether it was just added. If it
+    /// was, the caller must arrange for it to be loaded.
     pub(crate) fn get_or_add(&self, key: &ShareKey, log: Arc<Partition>) -> (Arc<LivePartition>, bool) {
         loop {
             let mut partitions = self.partitions();
@@ -60,7 +62,7 @@ impl InFlight {
         }
     }
 
-    /// Ends it, if it has not ended yet: the next fetch loads another.
+    /// Closes the share partition if it is still open, and removes it. The next fetch loads a new one.
     pub(crate) fn remove(&self, live: &Arc<LivePartition>) {
         live.end(None);
         let mut partitions = self.partitions();
@@ -69,7 +71,8 @@ impl InFlight {
         }
     }
 
-    /// Releases all that `member` has, also in partitions that its session had forgotten.
+    /// Releases all records that `member` has acquired, including those in partitions that its session has
+    /// forgotten.
     pub(crate) fn release_all(&self, member: &Member) {
         let first = member.key((TopicId::default(), PartitionIndex(0)));
         let of_group: Vec<_> = {
@@ -85,7 +88,7 @@ impl InFlight {
         }
     }
 
-    /// The metrics of share groups.
+    /// Renders the share group metrics.
     pub(crate) fn render(&self, out: &mut Exposition) {
         let session_count = self.sessions().count();
         self.metrics.render(out, session_count, &self.all());
@@ -96,11 +99,11 @@ impl InFlight {
     }
 
     fn partitions(&self) -> MutexGuard<'_, BTreeMap<ShareKey, Arc<LivePartition>>> {
-        self.partitions.lock().expect("nothing panics in here")
+        self.partitions.lock().expect("lock is not poisoned")
     }
 }
 
-/// Lives as long as a connection, and closes the share sessions which that has opened (F4).
+/// A guard that lives as long as a connection, and closes the share sessions that the connection opened.
 #[derive(Default)]
 pub(crate) struct SessionOwner(OnceLock<(Arc<InFlight>, ConnectionId)>);
 

@@ -1,6 +1,8 @@
-//! Operations on share state that wait for a connection to another broker. Those that wait together leave as one request.
+//! Share state operations that are waiting for a connection to another broker. Operations that wait together
+//! are sent as one request.
 //!
-//! Bounded by who asks: each waits for its one answer, and what nobody waits for is not sent.
+//! The number of callers bounds the queue: each caller waits for its one response, and an operation whose
+//! caller is gone is not sent.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,10 +11,10 @@ use klamm_coordinator::share_state::{Operated, Operation, ShareKey};
 use klamm_protocol::ids::NodeId;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Requests under way to one broker; each takes a connection.
+/// The limit on in-flight requests to one broker. Each request uses a connection.
 const REQUESTS_PER_NODE_MAX: usize = 8;
 
-/// What fits into one request.
+/// Identifies the operations that can be combined into one request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lane {
     pub(crate) node: NodeId,
@@ -36,7 +38,8 @@ struct Inner {
 }
 
 impl Outbox {
-    /// The first of a lane gets its node's connections: it sees to it that the lane is taken once one is free.
+    /// Queues an operation. The first caller for a batch gets the semaphore for that node's connections, and
+    /// must arrange for the batch to be taken once a connection is free.
     pub(crate) fn push(&self, lane: &Lane, outgoing: Outgoing) -> Option<Arc<Semaphore>> {
         let Inner { lanes, connections } = &mut *self.locked();
         let waiting = lanes.entry(lane.clone()).or_default();
@@ -52,6 +55,6 @@ impl Outbox {
     }
 
     fn locked(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().expect("nothing panics in here")
+        self.0.lock().expect("lock is not poisoned")
     }
 }

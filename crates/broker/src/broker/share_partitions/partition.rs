@@ -1,11 +1,15 @@
-//! A share partition that is led here: its machine behind a lock, and everybody who waits for it.
+//! A share partition that this broker leads: its state machine behind a lock, and everything that waits on
+//! it.
 //!
-//! Fetches wait in a line. Only the first listens to the log and is told when records become available; who leaves hands
-//! the turn on. So one new record wakes one member, straight from the thread that committed it (D14).
+//! Fetches wait in a queue. Only the first one watches the log and is notified when records become available.
+//! When it leaves the queue, the next one takes over. A new record therefore wakes one member, directly from
+//! the thread that committed the record.
 //!
-//! **Invariants:** nothing is read, written, woken or answered under the lock; after every change whoever has something to
-//! do by it is woken; one that has ended changes nothing more, and confirms no write that had not succeeded, so that
-//! another may be loaded at once.
+//! **Invariants:**
+//! - No read, write, wake-up or response happens while the lock is held.
+//! - After every change, each task that has work to do as a result is woken.
+//! - A closed share partition changes nothing further and confirms no write that had not already succeeded,
+//!   so a replacement can be loaded immediately.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,42 +27,44 @@ use klamm_storage::partition::waiters::{FetchWait, Waiters};
 use klamm_storage::read::plan::Isolation;
 use tokio::sync::{Notify, oneshot};
 
-/// Hears what became of a write; nothing, if its share partition ends before.
+/// Receives the result of a state write. The channel is closed without a result if the share partition closes
+/// first.
 pub(crate) type Written = oneshot::Receiver<Result<(), ErrorCode>>;
 type Asker = oneshot::Sender<Result<(), ErrorCode>>;
 
-/// See the module.
+/// A share partition that this broker leads. See the module documentation.
 pub(crate) struct LivePartition {
     pub(crate) key: ShareKey,
     pub(crate) log: Arc<Partition>,
     pub(crate) leader_epoch: LeaderEpoch,
-    /// Fetches that wait for MinBytes, and so stand in no line.
+    /// Fetches that wait for `MinBytes`. They do not join the queue.
     pub(crate) watchers: Waiters,
-    /// Its state is to be written or read.
+    /// Notified when the state needs to be written or read.
     pub(crate) state_due: Notify,
-    /// A lock ends sooner than [`LivePartition::expire`] has said.
+    /// Notified when an acquisition lock expires earlier than the time that [`LiveSharePartition::expire`]
+    /// returned.
     pub(crate) timer_due: Notify,
     pub(crate) dead_letters_due: Notify,
     pub(crate) ended: Notify,
-    /// Set under the lock.
+    /// Only set while `inner` is locked.
     has_ended: AtomicBool,
     inner: Mutex<Inner>,
 }
 
 #[derive(Default)]
 struct Inner {
-    /// `None` until it is loaded, and once it has ended.
+    /// `None` before the share partition is loaded and after it is closed.
     machine: Option<SharePartition>,
-    /// Why it could not be loaded.
+    /// The reason why loading failed.
     failure: Option<ErrorCode>,
     line: VecDeque<Arc<FetchWait>>,
-    /// Who waits for the next write.
+    /// Callers that wait for the next state write.
     askers: Vec<Asker>,
-    /// Who waits for the next read; dropped behind it.
+    /// Callers that wait for the next state read. The senders are dropped after the read.
     doubters: Vec<oneshot::Sender<()>>,
     timer_at: Option<MonoMs>,
     is_reserved: bool,
-    /// Offsets at the log's end in which a read found no batch.
+    /// Offsets at the end of the log in which a read found no batch.
     barren: Range<Offset>,
 }
 
@@ -82,14 +88,15 @@ impl LivePartition {
         }
     }
 
-    /// False once it has ended, or another broker may have led its log meanwhile.
+    /// Returns false once the share partition is closed, or if another broker may have led the log since it
+    /// was created.
     pub(crate) fn is_current(&self) -> bool {
         let log = &self.log;
         let is_over = self.has_ended.load(Ordering::SeqCst) || log.is_closed() || log.is_offline();
         !is_over && log.is_led_since(self.leader_epoch)
     }
 
-    /// Why it could not be loaded, if so.
+    /// Returns the reason why loading failed, if it did.
     pub(crate) fn failure(&self) -> Option<ErrorCode> {
         self.locked().failure
     }
@@ -98,12 +105,12 @@ impl LivePartition {
         self.update(|inner| inner.machine = (!self.has_ended.load(Ordering::SeqCst)).then_some(machine));
     }
 
-    /// Lets everybody go who waits.
+    /// Closes the share partition and releases all waiters.
     pub(crate) fn end(&self, failure: Option<ErrorCode>) {
         self.end_locked(self.locked(), failure);
     }
 
-    /// Ends it if nothing is lost by that.
+    /// Closes the share partition if that loses no state.
     pub(crate) fn end_if_at_rest(&self) {
         let inner = self.locked();
         if inner.machine.as_ref().is_none_or(SharePartition::is_at_rest) {
@@ -111,12 +118,13 @@ impl LivePartition {
         }
     }
 
-    /// Does `job` with the machine, if there is one.
+    /// Runs `job` on the state machine, if it is loaded.
     pub(crate) fn change<T>(&self, job: impl FnOnce(&mut SharePartition) -> T) -> Option<T> {
         self.update(|inner| inner.machine.as_mut().map(job))
     }
 
-    /// As [`LivePartition::change`], for a job that may make locks which begin `now`.
+    /// Like [`LiveSharePartition::with_state`], for a job that may create acquisition locks that start at
+    /// `now`.
     pub(crate) fn lock_records<T>(
         &self,
         now: MonoMs,
@@ -125,13 +133,14 @@ impl LivePartition {
         self.update_at(now, |inner| inner.machine.as_mut().map(job))
     }
 
-    /// What to read for up to `records_max` records, if the log has any of it.
+    /// Returns the offsets to read for up to `records_max` records, or `None` if the log has none of them.
     pub(crate) fn wanted(&self, rules: Rules, records_max: i64) -> Option<Range<Offset>> {
         let mut inner = self.locked();
         let machine = inner.machine.as_mut()?;
         machine.rules = rules;
         machine.follow_log_start(self.log.view.limits().log_start);
-        let (has_changes, wanted) = (machine.has_changes(), self.readable(&inner, records_max));
+        let has_changes = machine.has_changes();
+        let wanted = self.readable(&inner, records_max);
         drop(inner);
         if has_changes {
             self.state_due.notify_one();
@@ -139,18 +148,21 @@ impl LivePartition {
         wanted
     }
 
-    /// The log has no batch in `offsets`, nor behind them: nobody need look again until it grows.
+    /// Records that the log has no batch in or after `offsets`, so no fetch needs to read it again until it
+    /// grows.
     pub(crate) fn found_nothing(&self, offsets: Range<Offset>) {
         self.locked().barren = offsets;
     }
 
-    /// Keeps others from reading the same from the disk (D15); `None` if somebody does.
+    /// Prevents other fetches from reading the same records from disk. Returns `None` if another fetch is
+    /// already reading them.
     pub(crate) fn reserve(&self) -> Option<Reservation<'_>> {
         let was_reserved = std::mem::replace(&mut self.locked().is_reserved, true);
         (!was_reserved).then(|| Reservation(self))
     }
 
-    /// Notes what `member` says; it counts once it is written, if that is needed.
+    /// Applies the acknowledgements of `member`. If they require a state write, they take effect once it
+    /// completes.
     pub(crate) fn acknowledge(
         &self,
         now: MonoMs,
@@ -169,7 +181,7 @@ impl LivePartition {
         })
     }
 
-    /// What to write, and who waits for that.
+    /// Returns the state to write and the callers that wait for that write.
     pub(crate) fn begin_write(&self, rules: Rules) -> Option<(Progress, Vec<Asker>)> {
         let mut inner = self.locked();
         let machine = inner.machine.as_mut()?;
@@ -177,7 +189,8 @@ impl LivePartition {
         Some((machine.begin_write()?, std::mem::take(&mut inner.askers)))
     }
 
-    /// Has the state read, and resolves behind that: it may have been altered or deleted through another broker.
+    /// Requests a read of the stored state, which may have been altered or deleted through another broker.
+    /// The receiver resolves after the read.
     pub(crate) fn doubt(&self) -> oneshot::Receiver<()> {
         let (doubter, read) = oneshot::channel();
         self.update(|inner| inner.doubters.extend(self.is_current().then_some(doubter)));
@@ -188,7 +201,8 @@ impl LivePartition {
         std::mem::take(&mut self.locked().doubters)
     }
 
-    /// Ends the locks that have run out. Tells of how many records, and when to come again, which is by `latest`.
+    /// Releases expired acquisition locks. Returns the number of affected records and the time of the next
+    /// check, which is no later than `latest`.
     pub(crate) fn expire(&self, now: MonoMs, latest: MonoMs) -> (i64, MonoMs) {
         self.update(|inner| {
             let count = inner.machine.as_mut().map_or(0, |machine| machine.expire(now));
@@ -197,7 +211,7 @@ impl LivePartition {
         })
     }
 
-    /// Puts `wait` at the end of the line.
+    /// Adds `wait` to the end of the fetch queue.
     pub(crate) fn line_up(self: &Arc<Self>, wait: &Arc<FetchWait>) -> Place {
         self.update(|inner| {
             if inner.line.is_empty() {
@@ -219,7 +233,7 @@ impl LivePartition {
         self.update_at(MonoMs(u64::MAX), job)
     }
 
-    /// Does `job`, whose locks begin at `locked_at`, then wakes who has something to do.
+    /// Runs `job`, whose acquisition locks start at `locked_at`, then wakes every task that has work to do.
     fn update_at<T>(&self, locked_at: MonoMs, job: impl FnOnce(&mut Inner) -> T) -> T {
         let mut inner = self.locked();
         let done = job(&mut inner);
@@ -253,11 +267,11 @@ impl LivePartition {
     }
 
     fn locked(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("nothing panics in here")
+        self.inner.lock().expect("lock is not poisoned")
     }
 }
 
-/// A fetch's place in a line, until it is dropped.
+/// A fetch's entry in the queue. Dropping it removes the fetch from the queue.
 pub(crate) struct Place {
     of: Arc<LivePartition>,
     wait: Arc<FetchWait>,
@@ -275,7 +289,7 @@ impl Drop for Place {
     }
 }
 
-/// See [`LivePartition::reserve`]; given back when it is dropped.
+/// The guard that [`LiveSharePartition::reserve`] returns. Dropping it releases the reservation.
 pub(crate) struct Reservation<'a>(&'a LivePartition);
 
 impl Drop for Reservation<'_> {
