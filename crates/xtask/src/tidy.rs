@@ -1,7 +1,8 @@
-//! `cargo xtask tidy`: the rules of style that no compiler knows.
+//! `cargo xtask tidy`: checks the style rules that the compiler and clippy cannot check.
 //!
-//! Each rule prints `path:line: rule: what to do`. Errors fail the run, warnings remind. A rule is a function over
-//! text with a unit test that shows it failing; this file only finds the files and prints.
+//! Each finding is printed as `path:line: rule: what to do`. Errors fail the run, and warnings do not. Each
+//! rule is a function over text, with a unit test that shows it failing. This file only finds the files and
+//! prints the findings.
 
 mod architecture;
 mod code;
@@ -17,7 +18,7 @@ use std::fmt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-/// One broken rule.
+/// A violation of a rule.
 #[derive(Debug)]
 pub struct Finding {
     path: String,
@@ -44,14 +45,14 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Checks the whole repository; fails when a rule is broken.
+/// Checks the whole repository. The exit code reports failure if any finding is an error.
 pub fn run(root: &Path) -> Result<ExitCode> {
     let mut findings = Vec::new();
     let files = repository_files(root)?;
     let mut sources = Vec::new();
-    // A fuzzer's seed is bytes, also where they happen to be UTF-8.
+    // Fuzzer seeds are binary data, even if they happen to be valid UTF-8.
     for path in files.iter().filter(|path| !path.starts_with("fuzz/corpus/")) {
-        // What is not text (or was deleted and not yet committed) has no lines to check.
+        // Skip binary files, and files whose deletion is not committed yet.
         let Ok(content) = std::fs::read_to_string(root.join(path)) else { continue };
         text::check(path, &content, &mut findings);
         if path.ends_with(".rs") {
@@ -81,7 +82,7 @@ pub fn run(root: &Path) -> Result<ExitCode> {
     Ok(if errors == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Everything git tracks or would track, relative to the root, sorted.
+/// Every file that git tracks or would track, as sorted paths relative to the root.
 fn repository_files(root: &Path) -> Result<Vec<String>> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -91,7 +92,7 @@ fn repository_files(root: &Path) -> Result<Vec<String>> {
     if !output.status.success() {
         bail!("git ls-files failed: {}", String::from_utf8_lossy(&output.stderr));
     }
-    let list = String::from_utf8(output.stdout).context("a file name that is not UTF-8")?;
+    let list = String::from_utf8(output.stdout).context("a file name is not valid UTF-8")?;
     let mut files: Vec<String> =
         list.split('\0').filter(|path| !path.is_empty()).map(str::to_owned).collect();
     files.sort();
@@ -99,7 +100,7 @@ fn repository_files(root: &Path) -> Result<Vec<String>> {
     Ok(files)
 }
 
-/// The folder under `crates/` that a path lies in.
+/// The name of the directory under `crates/` that contains `path`.
 fn crate_of(path: &str) -> Option<&str> {
     path.strip_prefix("crates/")?.split('/').next()
 }

@@ -1,6 +1,8 @@
-//! The Debian package: an `ar` archive of a version, the control files and the data (`deb(5)`).
+//! Builds the Debian package, an `ar` archive that contains a format version, the control files and the data
+//! (see `deb(5)`).
 //!
-//! Debian's own tools are not needed, and the binary is static: one package installs on every Debian and Ubuntu.
+//! Debian's own tools are not needed. Because the binary is static, the same package installs on every Debian
+//! and Ubuntu release.
 
 use super::Release;
 use super::date::Date;
@@ -11,7 +13,7 @@ use std::io::Write as _;
 const CONFIGURATION: &str = "etc/klamm/server.properties";
 const DOCUMENTS: &str = "usr/share/doc/klamm/";
 
-/// The package's bytes.
+/// Builds the `.deb` file.
 pub fn write(release: &Release) -> Result<Vec<u8>> {
     let mut data = Tree::default();
     data.file("usr/bin/klamm", 0o755, release.binary.clone());
@@ -45,7 +47,7 @@ pub fn write(release: &Release) -> Result<Vec<u8>> {
     Ok(archive)
 }
 
-/// A member of an `ar` archive: 60 characters about it, then its bytes, filled up to an even number.
+/// Appends a member to an `ar` archive: a 60-byte header, then the contents, padded to an even length.
 fn add(archive: &mut Vec<u8>, name: &str, bytes: &[u8], epoch: u64) -> Result<()> {
     writeln!(archive, "{name:<16}{epoch:<12}{:<6}{:<6}{:<8}{:<10}`", 0, 0, "100644", bytes.len())?;
     archive.extend_from_slice(bytes);
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_begin_at_even_places() {
+    fn members_start_at_even_offsets() {
         let mut archive = Vec::new();
         add(&mut archive, "odd", b"123", 7).unwrap();
         add(&mut archive, "even", b"12", 7).unwrap();

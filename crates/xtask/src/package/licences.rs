@@ -1,6 +1,8 @@
-//! The notices of everything that is linked into the binary: their licences ask that they go with every copy.
+//! Collects the licence notices of everything that is linked into the binary. The licences require that the
+//! notices accompany every copy.
 //!
-//! Read from the sources that cargo has, the C libraries in them included. Texts that several share stand once.
+//! The notices are read from the sources that cargo has downloaded, including the C libraries inside them. A
+//! text that several packages share appears only once.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -16,10 +18,10 @@ Library, under the GNU Lesser General Public License 2.1 or later, whose text st
 another version of it, build Klamm from its sources by `cargo xtask package`.
 ";
 
-/// Folders of C sources with programs that are not linked, under licences of their own.
+/// Directories in C sources that hold programs which are not linked and have their own licences.
 const NOT_LINKED: &[&str] = &["contrib", "examples", "programs", "tests"];
 
-/// One text with the notices of all libraries.
+/// Returns one document with the notices of all linked libraries.
 pub fn of_binary(root: &Path) -> Result<String> {
     let metadata = metadata(root)?;
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -56,7 +58,8 @@ fn metadata(root: &Path) -> Result<Value> {
     serde_json::from_slice(&output.stdout).context("parse cargo metadata")
 }
 
-/// The outside packages that `klamm` is linked with: not what only builds, tests or generates code.
+/// The third-party packages that are linked into `klamm`. Build dependencies, dev-dependencies and procedural
+/// macros are excluded.
 fn linked(metadata: &Value) -> Vec<&Value> {
     let packages = list(&metadata["packages"]);
     let nodes = list(&metadata["resolve"]["nodes"]);
@@ -86,11 +89,12 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The texts in `folder` and below it.
+/// Collects the licence texts in `folder` and its subdirectories.
 fn collect(folder: &Path, notices: &mut Vec<String>) -> Result<()> {
     for entry in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
         let entry = entry.with_context(|| format!("list {}", folder.display()))?;
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().to_lowercase());
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().to_lowercase();
         if path.is_dir() {
             if !NOT_LINKED.contains(&name.as_str()) {
                 collect(&path, notices)?;

@@ -1,6 +1,7 @@
-//! Files as a package has them, and as a tar archive whose bytes depend on nothing else.
+//! An in-memory tree of a package's files, which is written as a reproducible tar archive.
 //!
-//! Entries come in the order of their names, folders before what is in them; the date is given, the owner is a number.
+//! Entries are sorted by name, so each directory precedes its contents. The caller supplies the timestamp,
+//! and owners are numeric.
 
 use anyhow::{Context, Result, ensure};
 use flate2::{Compression, GzBuilder};
@@ -8,10 +9,10 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use tar::{Builder, EntryType, Header};
 
-/// What is compressed in no time.
+/// Inputs below this size are quick to compress even at the best level.
 const SMALL_BYTES: usize = 1 << 20;
 
-/// Files and folders by path, without a `/` at the beginning or the end.
+/// Files and directories, keyed by path without a leading or trailing `/`.
 #[derive(Default)]
 pub struct Tree {
     entries: BTreeMap<String, Entry>,
@@ -19,19 +20,19 @@ pub struct Tree {
 
 struct Entry {
     mode: u32,
-    /// Of user and group alike.
+    /// Both the user id and the group id.
     owner: u64,
-    /// `None`: a folder.
+    /// The contents, or `None` for a directory.
     bytes: Option<Vec<u8>>,
 }
 
 impl Tree {
-    /// Adds a file of root's, and the folders above it.
+    /// Adds a file that root owns, and its parent directories.
     pub fn file(&mut self, path: &str, mode: u32, bytes: impl Into<Vec<u8>>) {
         self.add(path, Entry { mode, owner: 0, bytes: Some(bytes.into()) });
     }
 
-    /// Adds a folder with an owner and mode of its own, and the folders above it.
+    /// Adds a directory with the given mode and owner, and its parent directories.
     pub fn folder(&mut self, path: &str, mode: u32, owner: u64) {
         self.add(path, Entry { mode, owner, bytes: None });
     }
@@ -44,12 +45,12 @@ impl Tree {
         self.entries.insert(path.to_owned(), entry);
     }
 
-    /// What the files come to, in bytes.
+    /// The total size of the files in bytes.
     pub fn size(&self) -> usize {
         self.entries.values().filter_map(|entry| entry.bytes.as_ref()).map(Vec::len).sum()
     }
 
-    /// The archive. `prefix` stands before every path; one that ends in `/` is an entry itself.
+    /// Builds the tar archive, with `prefix` before every path. A prefix that ends in `/` also gets an entry.
     pub fn tar(&self, prefix: &str, epoch: u64) -> Result<Vec<u8>> {
         let mut archive = Builder::new(Vec::with_capacity(self.size() + (1 << 20)));
         let above = Entry { mode: 0o755, owner: 0, bytes: None };
@@ -61,7 +62,7 @@ impl Tree {
         for (path, entry) in top.into_iter().chain(entries) {
             let bytes = entry.bytes.as_deref().unwrap_or_default();
             let mut header = Header::new_ustar();
-            // Not by `set_path`, which drops the `./` that Debian's archives have.
+            // `set_path` would drop the leading `./` that Debian's archives have.
             let name = &mut header.as_old_mut().name;
             ensure!(path.len() <= name.len(), "{path} is too long for a tar archive");
             name[..path.len()].copy_from_slice(path.as_bytes());
@@ -78,13 +79,13 @@ impl Tree {
             header.set_cksum();
             archive.append(&header, bytes).with_context(|| format!("archive {path}"))?;
         }
-        archive.into_inner().context("end the archive")
+        archive.into_inner().context("finish the archive")
     }
 }
 
-/// Compresses without a date or a name in the header.
+/// Compresses `bytes` without a timestamp or file name in the header.
 pub fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
-    // The best level takes twice the time and saves a fiftieth of a binary.
+    // On a binary, the best level takes twice as long and saves only 2%.
     let level = if bytes.len() < SMALL_BYTES { Compression::best() } else { Compression::default() };
     let mut encoder = GzBuilder::new().write(Vec::new(), level);
     encoder.write_all(bytes).and_then(|()| encoder.finish()).context("compress")
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_come_first_and_every_owner_is_a_number() {
+    fn directories_precede_their_contents_and_owners_are_numeric() {
         let mut tree = Tree::default();
         tree.file("usr/bin/klamm", 0o755, "binary");
         tree.folder("data", 0o750, 1000);

@@ -17,7 +17,7 @@ pub struct Executable {
     pub owner: Crate,
 }
 
-/// What cargo has built.
+/// The executables that cargo built.
 #[derive(Default)]
 pub struct Build {
     pub executables: Vec<Executable>,
@@ -45,7 +45,7 @@ pub fn build(root: &Path, selection: &Selection) -> Result<Build> {
 }
 
 impl Build {
-    /// Reads cargo's JSON messages, one on each line.
+    /// Parses cargo's JSON messages, one per line.
     fn of(messages: &str, crates: &[Crate]) -> Self {
         let mut build = Self::default();
         for message in messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_binary_is_told_apart_from_its_unit_tests() {
+    fn binary_is_distinguished_from_its_unit_test_executable() {
         let messages = r#"{"reason":"build-script-executed"}
 {"manifest_path":"/cli/Cargo.toml","target":{"name":"klamm"},"profile":{"test":true},"executable":"/t/deps/klamm-1"}
 {"manifest_path":"/cli/Cargo.toml","target":{"name":"klamm"},"profile":{"test":false},"executable":"/t/klamm"}

@@ -26,7 +26,8 @@ pub fn run(root: &Path, selection: &Selection, filters: &[String]) -> Result<Vec
     Ok(outcomes)
 }
 
-/// rustdoc compiles a crate's examples together, so they share the time equally.
+/// Parses rustdoc's output. rustdoc compiles a crate's examples together, so the duration is divided equally
+/// among them.
 fn outcomes_of(owner: &Crate, has_succeeded: bool, output: &str, duration: Duration) -> Vec<Outcome> {
     let mut results: Vec<(&str, Status)> = output.lines().filter_map(result_of).collect();
     if !has_succeeded && results.iter().all(|(_, status)| *status != Status::Failed) {
@@ -43,7 +44,7 @@ fn outcomes_of(owner: &Crate, has_succeeded: bool, output: &str, duration: Durat
     results.into_iter().map(outcome).collect()
 }
 
-/// Reads a line such as `test src/lib.rs - (line 3) ... ok`.
+/// Parses a line such as `test src/lib.rs - (line 3) ... ok`.
 fn result_of(line: &str) -> Option<(&str, Status)> {
     let (name, result) = line.strip_prefix("test ")?.rsplit_once(" ... ")?;
     let status = match result {

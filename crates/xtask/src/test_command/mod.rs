@@ -1,12 +1,14 @@
 //! `cargo xtask test`: builds the tests, runs them on all cores, and prints one summary.
 //!
-//! There are two tiers. The default tier needs only Rust and a C compiler. The interop tier, `--interop`, is the tests
-//! marked `#[ignore = "interop: …"]`, which use outside programs such as Java, Python, kcat or a browser.
+//! There are two tiers. The default tier needs only Rust and a C compiler. The interop tier (`--interop`)
+//! consists of the tests marked `#[ignore = "interop: …"]`, which use external programs such as Java, Python,
+//! kcat or a browser.
 //!
-//! Each test runs in a process of its own. That keeps every core busy until the last test, whichever crate it belongs
-//! to, and gives each test a measured time.
+//! Each test runs in its own process. That keeps every core busy until the last test, whichever crate it
+//! belongs to, and gives each test a measured duration.
 //!
-//! Invariant: the last line is `N passed, N failed, N skipped`, and the exit code is 0 only if tests ran and none failed.
+//! Invariant: the last line is `N passed, N failed, N skipped`, and the exit code is 0 only if tests ran and
+//! none failed.
 
 mod compile;
 mod doctests;
@@ -145,7 +147,8 @@ fn check_build_tools() -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Cargo looks for none by itself: a file that its crate's `tests/main.rs` does not name would never run.
+    /// Cargo's test discovery is turned off, so a file that its crate's `tests/main.rs` does not declare
+    /// would never run.
     #[test]
     fn every_test_file_is_part_of_its_executable() {
         let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();

@@ -23,7 +23,7 @@ pub struct Outcome {
     pub name: String,
     pub status: Status,
     pub duration: Duration,
-    /// What it wrote to stdout and stderr.
+    /// The test's stdout and stderr.
     pub output: String,
 }
 

@@ -1,4 +1,4 @@
-//! Lists the tests of each executable, and runs each test in a process of its own.
+//! Lists the tests of each executable, and runs each test in its own process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -16,12 +16,12 @@ use anyhow::{Context, Result, ensure};
 use super::compile::Executable;
 use super::report::{Outcome, Status};
 
-/// After this long without a result, the tests that are still running are named, each with the end of its output.
+/// If no test finishes for this long, the running tests are listed, each with the end of its output.
 const QUIET_MAX: Duration = Duration::from_secs(60);
 const TAIL_BYTES: u64 = 1_000;
 /// How often output is copied to the terminal with `--nocapture`.
 const COPY_INTERVAL: Duration = Duration::from_millis(50);
-/// The variable that keeps the real `PATH` for the tests of the default tier that run cargo.
+/// The environment variable that preserves the real `PATH` for default-tier tests that run cargo.
 pub const FULL_PATH: &str = "KLAMM_FULL_PATH";
 
 /// One test function.
@@ -45,8 +45,8 @@ impl Runner {
         // Without this, insta asks cargo for the root in every process.
         let mut environment = vec![("INSTA_WORKSPACE_ROOT", root.into())];
         environment.extend(klamm.map(|path| ("KLAMM_BIN", path.into())));
-        // Properties draw the same inputs in every run unless a seed or a number of cases is given, so that a failure is
-        // caused by the change under test and can be repeated.
+        // Property tests use the same inputs in every run unless a seed or a number of cases is given, so
+        // that a failure is caused by the change under test and can be reproduced.
         if ["PROPTEST_RNG_SEED", "PROPTEST_CASES"].iter().all(|name| std::env::var_os(name).is_none()) {
             environment.push(("PROPTEST_RNG_SEED", "1".into()));
         }
@@ -151,7 +151,7 @@ impl Runner {
         Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     }
 
-    /// Sets the directory and the variables that `cargo test` would.
+    /// Creates a command with the working directory and environment that `cargo test` would set.
     fn command(&self, executable: &Executable) -> Command {
         let mut command = Command::new(&executable.path);
         command.current_dir(&executable.owner.directory).stdin(Stdio::null());
@@ -167,7 +167,7 @@ impl Test<'_> {
     }
 }
 
-/// Copies the output to the terminal as it grows, and returns how many bytes that was.
+/// Copies the output to the terminal as it grows, and returns the number of bytes copied.
 fn print_until_exit(child: &mut Child, file: &File) -> Result<usize> {
     let mut printed_bytes = 0;
     loop {

@@ -24,7 +24,7 @@ pub struct Durations {
 }
 
 impl Durations {
-    /// Ignores a missing file and any line that it cannot read.
+    /// Loads the durations, ignoring a missing file and any line that cannot be parsed.
     pub fn load(target_directory: &Path) -> Self {
         let path = target_directory.join("test-durations.txt");
         let text = std::fs::read_to_string(&path).unwrap_or_default();

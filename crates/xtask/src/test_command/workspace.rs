@@ -1,8 +1,8 @@
-//! Which crates a test run covers, and how cargo is told so.
+//! Selects the crates of a test run and builds the cargo commands for them.
 //!
-//! Cargo chooses the features of dependencies from the packages that a command selects. Every command here also selects
-//! `klamm-features`, which asks for all features that the workspace uses and has nothing to compile. A run of one crate
-//! therefore reuses the build of a full run, and the other way round.
+//! Cargo chooses the features of dependencies from the packages that a command selects. Every command here
+//! also selects `klamm-features`, which enables all features that the workspace uses and has nothing to
+//! compile. A run of one crate therefore reuses the build of a full run, and vice versa.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -32,7 +32,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// The crates with these folder or package names, or all of them if there is no name.
+    /// Selects the crates with these folder or package names, or all crates if `names` is empty.
     pub fn of(root: &Path, names: &[String], is_release: bool) -> Result<Self> {
         let output = cargo(root, &["metadata", "--no-deps", "--format-version", "1"])
             .output()
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_features_crate_asks_for_every_feature_that_the_workspace_uses() {
+    fn features_crate_enables_every_feature_that_the_workspace_uses() {
         let resolved = |selection: &str| -> BTreeSet<String> {
             let arguments = ["tree", "--locked", "--prefix=none", "--format={p} [{f}]", selection];
             let output = cargo(root(), &arguments).output().unwrap();

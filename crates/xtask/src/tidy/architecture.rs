@@ -1,17 +1,17 @@
-//! Reads the tables of `ARCHITECTURE.md`, so that what people read there is what the rules check.
+//! Parses the tables in `ARCHITECTURE.md`, so that the rules check exactly what is documented there.
 
-/// Where the tables stand.
+/// The file that contains the tables.
 pub const FILE: &str = "ARCHITECTURE.md";
 
 /// One row of a table.
 pub struct Row {
-    /// Its line in the file, from 1.
+    /// The row's line number, starting at 1.
     pub line: usize,
     cells: Vec<String>,
 }
 
 impl Row {
-    /// The text of a cell; empty where the row ends before it.
+    /// The text of a cell, or an empty string if the row has no such cell.
     pub fn cell(&self, index: usize) -> &str {
         self.cells.get(index).map_or("", String::as_str)
     }
@@ -21,18 +21,19 @@ impl Row {
         self.cells.iter().map(String::as_str)
     }
 
-    /// What stands in backticks in a cell.
+    /// The names in backticks in a cell.
     pub fn names(&self, index: usize) -> Vec<&str> {
         quoted(self.cell(index))
     }
 }
 
-/// What stands in backticks.
+/// The parts of `text` that are in backticks.
 pub fn quoted(text: &str) -> Vec<&str> {
     text.split('`').skip(1).step_by(2).collect()
 }
 
-/// The rows of the first table under `heading` (with its `#`s), without the table's head; none before the next heading.
+/// The rows of the first table under `heading`, excluding the table's header. `heading` includes its `#`
+/// characters. The result is empty if there is no table before the next heading.
 pub fn table(text: &str, heading: &str) -> Vec<Row> {
     text.lines()
         .enumerate()

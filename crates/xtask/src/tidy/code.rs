@@ -1,16 +1,18 @@
-//! Splits Rust source into what is code and what is prose, line by line.
+//! Separates the code in a Rust source file from its comments and literals, line by line.
 //!
-//! The rules look for names in code, and must not fire on a comment that mentions them. This is a scanner, not a
-//! parser: it knows comments (nested too), strings (raw and byte ones too), characters and lifetimes, and nothing
-//! else. It blanks what is not code with spaces, so that lines and columns stay where they were.
+//! The rules search the code for names, and must not fire on a comment that mentions them. This is a scanner
+//! rather than a parser. It recognizes only comments (including nested ones), strings (including raw and byte
+//! strings), character literals and lifetimes. It replaces everything that is not code with spaces, so line
+//! and column numbers are preserved.
 
-/// One `.rs` file, ready for the rules.
+/// A scanned `.rs` file.
 pub struct Code {
     /// The lines as written.
     pub raw: Vec<String>,
-    /// The same lines with comments and the insides of literals blanked.
+    /// The same lines, with comments and literals replaced by spaces.
     pub code: Vec<String>,
-    /// The first line (0-based) of the `#[cfg(test)] mod … {` that ends the file, or the number of lines.
+    /// The 0-based line of the `#[cfg(test)] mod … {` at the end of the file, or the number of lines if there
+    /// is none.
     pub tests_begin: usize,
 }
 
@@ -24,7 +26,7 @@ impl Code {
     }
 }
 
-/// Whether `line` holds `word` as a whole path: not as a part of a longer identifier.
+/// Whether `line` contains `word` as a whole path, rather than as part of a longer identifier.
 pub fn names(line: &str, word: &str) -> bool {
     let boundary = |c: Option<char>| !c.is_some_and(|c| c.is_alphanumeric() || c == '_');
     line.match_indices(word).any(|(at, _)| {
@@ -78,7 +80,8 @@ fn blank(source: &str) -> String {
 }
 
 fn block_comment(rest: &[u8]) -> usize {
-    let (mut depth, mut at) = (0_usize, 0);
+    let mut depth = 0_usize;
+    let mut at = 0;
     while at < rest.len() {
         if rest[at..].starts_with(b"/*") {
             depth += 1;
@@ -96,7 +99,7 @@ fn block_comment(rest: &[u8]) -> usize {
     rest.len()
 }
 
-/// The number of `#` of a raw string that begins at `at`, if one does.
+/// If a raw string starts at `position`, returns its number of `#` characters.
 fn raw_string(bytes: &[u8], at: usize) -> Option<usize> {
     let starts_word = at == 0 || !(bytes[at - 1].is_ascii_alphanumeric() || bytes[at - 1] == b'_');
     let after_b_or_c = at > 0
@@ -131,7 +134,8 @@ fn string_bytes(rest: &[u8]) -> usize {
     rest.len()
 }
 
-/// The length of a character literal at the start of `rest`; a lifetime is none.
+/// The length of the character literal at the start of `rest`, or `None` if there is none. A lifetime is not
+/// a literal.
 fn character(rest: &[u8]) -> Option<usize> {
     if rest[0] != b'\'' {
         return None;
@@ -164,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn names_match_whole_words() {
+    fn contains_word_matches_only_whole_words() {
         assert!(names("use tokio::net;", "tokio"));
         assert!(!names("use my_tokio::net;", "tokio"));
         assert!(names("std::fs::read(p)", "std::fs"));
