@@ -1,4 +1,4 @@
-//! Avro, rule by rule.
+//! Tests for each Avro parsing, compatibility and encoding rule.
 
 use crate::{check_changes, check_mistakes, from_hex, parse, parse_with, quotes, rows, verdict};
 use klamm_schema::SchemaType::Avro;
@@ -13,7 +13,7 @@ fn record(fields: &str) -> Schema {
 }
 
 #[test]
-fn the_canonical_text_is_javas() {
+fn the_canonical_text_matches_java() {
     let table = "
         { 'type': 'string', 'doc': 'dropped' } | 'string'
         {'connect.version':1,'type':'long','connect.name':'T'} | {'type':'long','connect.version':1,'connect.name':'T'}
@@ -32,7 +32,7 @@ fn the_canonical_text_is_javas() {
 }
 
 #[test]
-fn attributes_and_documentation_count_but_not_their_order() {
+fn attributes_and_docs_affect_equivalence_but_their_order_does_not() {
     let schema = avro("{'type':'int','b':{'y':1,'x':2},'a':1}");
     assert_eq!(schema.normalized(), quotes("{'type':'int','a':1,'b':{'x':2,'y':1}}"));
     assert!(schema.is_same_as(&avro(&schema.normalized())));
@@ -41,7 +41,7 @@ fn attributes_and_documentation_count_but_not_their_order() {
 }
 
 #[test]
-fn a_reference_stays_a_name_and_equals_its_definition() {
+fn a_reference_is_printed_by_name_and_is_equivalent_to_its_inlined_definition() {
     let fixed = "{'type':'fixed','name':'F','namespace':'a','size':1}";
     let schema = parse_with(Avro, "['null', 'a.F']", &[("a.F", fixed)]).unwrap();
     let written_out = format!("['null',{fixed}]");
@@ -61,15 +61,15 @@ fn a_reference_stays_a_name_and_equals_its_definition() {
 }
 
 #[test]
-fn a_mistake_has_its_place() {
+fn schema_errors_report_their_location() {
     let table = "
         {'type':'int',} | line 1, column 15 | refused
         ['int',{'type':'array'}] | at /1: `items` is missing | refused
-        ['int','int'] | there twice | refused
-        [['int']] | directly in a union | refused
+        ['int','int'] | duplicate branch | refused
+        [['int']] | cannot directly contain another union | refused
         {'type':'fixed','name':'F','size':-1} | at /size | refused
         {'type':'fixed','name':'int','size':1} | primitive | refused
-        {'type':'fixed','name':'a-b.F','size':1} | `a-b` is no name | read
+        {'type':'fixed','name':'a-b.F','size':1} | `a-b` is not a valid name | read
         {'type':'enum','name':'E','symbols':['A'],'default':'B'} | at /default | read
         {'type':'record','name':'R','fields':[{'name':'a','type':'strng'}]} | at /R/a: the type `strng` | refused
         {'type':'record','name':'R','fields':[{'name':'1','type':'int'}]} | at /fields/0/name | read
@@ -95,7 +95,7 @@ fn primitive_types_are_promoted() {
 }
 
 #[test]
-fn types_and_fields_change_by_the_rules() {
+fn type_and_field_changes_follow_the_resolution_rules() {
     let types = "
         'int' | {'type':'int','logicalType':'date'} | fine | fine
         'int' | ['null','long'] | fine | TYPE_MISMATCH
@@ -127,8 +127,8 @@ fn types_and_fields_change_by_the_rules() {
 }
 
 #[test]
-fn what_rested_on_a_refuted_assumption_is_forgotten() {
-    // `B` seems readable while `A` is assumed to be; then `A` fails, and the union goes on to `other.A`.
+fn verdicts_that_depend_on_a_disproved_assumption_are_discarded() {
+    // `B` appears compatible while `A` is assumed to be. Then `A` fails, and the union tries `other.A`.
     let schema = |last: &str| {
         record(&format!(
             "{{'name':'first','type':[{{'type':'record','name':'A','fields':[
@@ -139,12 +139,12 @@ fn what_rested_on_a_refuted_assumption_is_forgotten() {
         ))
     };
     let found = schema("int").reads(&schema("string"), Policy::Strict).unwrap();
-    let expected = "TYPE_MISMATCH at /second/a/last: the reader's `int` does not read the writer's `string`";
+    let expected = "TYPE_MISMATCH at /second/a/last: the reader's `int` cannot read the writer's `string`";
     assert_eq!(found.last().unwrap().to_string(), expected);
 }
 
 #[test]
-fn records_go_both_ways() {
+fn records_are_encoded_and_decoded() {
     let table = r"
         'long' | -65 | 8101 | -65
         'float' | 1 | 0000803f | 1.0
@@ -167,20 +167,20 @@ fn records_go_both_ways() {
 }
 
 #[test]
-fn a_wrong_record_is_refused_with_its_place() {
+fn invalid_records_are_rejected_with_their_location() {
     let schema = record("{'name':'a','type':['null',{'type':'array','items':'int'}]}");
     let texts = "
         {} | at /a: the field is missing
         {'a':null,'b':1} | at /b: the record has no such field
         {'a':[1,1.5]} | at /a/1: expected int, found 1.5
-        {'a':true} | at /a: true fits no branch";
+        {'a':true} | at /a: true does not match any branch";
     for [text, expected] in rows(texts) {
         assert!(schema.encode(&quotes(text), None).unwrap_err().to_string().starts_with(expected), "{text}");
     }
     let payloads = "
-        04 | at /a: there is no branch 2
-        02 04 02 | at /a/1: the bytes end
-        02 02 8080808010 00 | at /a/0: too large
+        04 | at /a: branch index 2 is out of range
+        02 04 02 | at /a/1: unexpected end of input
+        02 02 8080808010 00 | at /a/0: the value is too large
         00 0000 | at /: 2 bytes are left";
     for [bytes, expected] in rows(payloads) {
         assert!(schema.decode(&from_hex(bytes)).unwrap_err().to_string().starts_with(expected), "{bytes}");

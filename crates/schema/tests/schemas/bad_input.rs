@@ -1,24 +1,26 @@
-//! Deep, wide and circular schemas and records get an answer. Tests run on threads of 2 MiB, as the limits assume.
+//! Deep, wide and cyclic schemas and records produce a result or an error instead of a hang or a crash. Tests
+//! run on threads with 2 MiB stacks, as the limits assume.
 
 use crate::{from_hex, parse, parse_with, quotes, verdict};
 use klamm_schema::SchemaType::{Avro, Json, Protobuf};
 use klamm_schema::limits::{INCOMPATIBILITIES_MAX, NESTING_MAX};
 use klamm_schema::{Policy, Schema};
 
-/// `level` around itself `count` times, with `@` for what is inside and `#` for its number.
+/// Nests `level` inside itself `count` times. In `level`, `@` marks the inner content and `#` the level
+/// number.
 fn nested(level: &str, innermost: &str, count: usize) -> String {
     let (before, after) = level.rsplit_once('@').unwrap();
     format!("{}{innermost}{}", numbered(before, count, ""), after.repeat(count))
 }
 
-/// `#` is the number of an item, `%` that of the next.
+/// Repeats `item` `count` times. `#` is replaced by the item's number, and `%` by the next number.
 fn numbered(item: &str, count: usize, separator: &str) -> String {
     let items =
         (0..count).map(|index| item.replace('#', &index.to_string()).replace('%', &(index + 1).to_string()));
     items.collect::<Vec<_>>().join(separator)
 }
 
-/// `count` definitions of which each has the next at `@`.
+/// Builds a chain of `count` definitions, each of which references the next one at `@`.
 fn chain(link: &str, count: usize, last: &str) -> Schema {
     let links =
         numbered(&format!("'#':{link}").replace('@', "{'$ref':'~/$defs/%'}"), count, ",").replace('~', "#");
@@ -27,7 +29,7 @@ fn chain(link: &str, count: usize, last: &str) -> Schema {
 }
 
 #[test]
-fn nesting_works_up_to_the_limit_and_is_refused_beyond() {
+fn nesting_is_accepted_up_to_the_limit_and_rejected_beyond_it() {
     for (language, level, old, new, deepest) in [
         (Avro, "{'type':'array','items':@}", "'int'", "'string'", NESTING_MAX),
         (
@@ -65,7 +67,7 @@ fn nesting_works_up_to_the_limit_and_is_refused_beyond() {
 }
 
 #[test]
-fn long_chains_of_definitions_get_an_answer() {
+fn long_chains_of_definitions_terminate() {
     let arrays = nested("[@]", "1", NESTING_MAX);
     let objects = quotes(&nested("{'a':@}", "1", NESTING_MAX));
     for link in [
@@ -86,9 +88,10 @@ fn long_chains_of_definitions_get_an_answer() {
     ] {
         let [old, new] = ["true", "false"].map(|last| chain(link, 1_000, last));
         assert_ne!(verdict(&new, &old, Policy::Strict), "fine", "{link}");
-        let _ = (old.encode(&arrays, None), old.encode(&objects, None));
+        let _ = old.encode(&arrays, None);
+        let _ = old.encode(&objects, None);
     }
-    // Other recursions begin where a walk is deepest.
+    // Start other recursive work at the deepest point of a walk.
     let last = format!("{{'uniqueItems':true,'pattern':'{}'}}", nested("(@)*", "a", 19));
     let pattern = format!("{{'patternProperties':{{'{}':false}}}}", nested("(@)*", "a", 19));
     let [old, new] = [&pattern, "{'properties':{'a':false}}"]
@@ -100,7 +103,7 @@ fn long_chains_of_definitions_get_an_answer() {
 }
 
 #[test]
-fn long_chains_and_circles_of_references_get_an_answer() {
+fn long_chains_and_cycles_of_references_terminate() {
     let link = "{'type':'record','name':'R%','fields':[{'name':'a','type':['null','R#']}]}";
     for (count, expected) in [(100, "MISSING_UNION_BRANCH"), (2_000, "too complex")] {
         let links = numbered(link, count, "\n");
@@ -125,7 +128,7 @@ fn long_chains_and_circles_of_references_get_an_answer() {
 }
 
 #[test]
-fn a_megabyte_of_branches_gets_an_answer() {
+fn checking_a_megabyte_of_branches_terminates() {
     let one_of = |first: &str, branch: &str| {
         parse(Json, &format!("{{'oneOf':[{first}{}]}}", numbered(branch, 30_000, ",")))
     };
@@ -137,7 +140,7 @@ fn a_megabyte_of_branches_gets_an_answer() {
 }
 
 #[test]
-fn a_megabyte_of_messages_is_compared_and_its_findings_are_few() {
+fn a_megabyte_of_messages_is_compared_and_incompatibilities_are_capped() {
     let messages = numbered(
         "message M# { optional M% next = 1 [deprecated = true]; optional bool value = 2; }",
         12_000,
@@ -149,7 +152,7 @@ fn a_megabyte_of_messages_is_compared_and_its_findings_are_few() {
 }
 
 #[test]
-fn a_search_that_doubles_with_each_level_is_given_up() {
+fn an_exponential_search_is_aborted() {
     assert_eq!(
         chain("{'allOf':[@,@]}", 60, "true").encode("1", None).unwrap_err().reason,
         "too complex to check"
@@ -161,13 +164,13 @@ fn a_search_that_doubles_with_each_level_is_given_up() {
 }
 
 #[test]
-fn counts_and_lengths_in_a_record_are_not_believed() {
+fn counts_and_lengths_in_a_record_are_not_trusted() {
     let huge = from_hex("feffffffffffffff7f");
     for (schema, expected) in [
-        ("{'type':'array','items':'null'}", "grows beyond"),
-        ("{'type':'map','values':'null'}", "end too early"),
-        ("'string'", "are announced"),
-        ("{'type':'fixed','name':'F','size':2147483647}", "are announced"),
+        ("{'type':'array','items':'null'}", "exceeds the limit"),
+        ("{'type':'map','values':'null'}", "unexpected end of input"),
+        ("'string'", "bytes, but only"),
+        ("{'type':'fixed','name':'F','size':2147483647}", "bytes, but only"),
         ("{'type':'record','name':'R','fields':[{'name':'a','type':'R'}]}", "nested deeper"),
     ] {
         assert!(parse(Avro, schema).decode(&huge).unwrap_err().reason.contains(expected), "{schema}");
@@ -177,7 +180,7 @@ fn counts_and_lengths_in_a_record_are_not_believed() {
 }
 
 #[test]
-fn deep_records_come_back_or_are_refused() {
+fn deep_records_round_trip_or_are_rejected() {
     let list = parse(Avro, "{'type':'record','name':'R','fields':[{'name':'a','type':['null','R']}]}");
     let deepest = [vec![2; 99], vec![0]].concat();
     assert_eq!(list.encode(&list.decode(&deepest).unwrap(), None), Ok(deepest));

@@ -1,9 +1,11 @@
-//! Schemas with records, from a seed. Variants of one seed differ in a few choices, as versions of a subject do.
+//! Generates schemas and records from a seed. Variants of one seed differ in a few choices, like the versions
+//! of a subject.
 
 use klamm_schema::SchemaType;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A part of a schema has dice of its own, so that another choice in it leaves the other parts as they are.
+/// A forkable random number generator. Each part of a schema gets its own fork, so that a different choice in
+/// one part leaves the other parts unchanged.
 pub struct Dice {
     state: u64,
     variant: u64,
@@ -25,12 +27,12 @@ impl Dice {
         (if own.is_multiple_of(24) { own >> 8 } else { common }) as usize % count
     }
 
-    /// One of `choices`, which have `|` between them.
+    /// Picks one of `choices`, which are separated by `|`.
     fn pick<'a>(&mut self, choices: &'a str) -> &'a str {
         choices.split('|').nth(self.below(choices.split('|').count())).unwrap()
     }
 
-    /// For most of `names` what `make` gives, with commas between.
+    /// Calls `generate` for a random subset of `names` (about two thirds), and joins the results with commas.
     fn some(&mut self, names: &str, mut make: impl FnMut(&str, Self) -> String) -> String {
         let kept =
             names.split('|').map(|name| (name, self.fork(), self.below(3))).filter(|entry| entry.2 > 0);
@@ -38,13 +40,14 @@ impl Dice {
     }
 }
 
-/// A valid schema and a record, which only for JSON Schema may be invalid.
+/// Returns a valid schema and a record. The record may be invalid only for JSON Schema.
 pub fn schema_and_record(language: SchemaType, seed: u64, variant: u64) -> (String, String) {
     let mut dice = Dice::new(seed, variant);
     let (schema, record) = match language {
         SchemaType::Avro => avro_record(dice, "T", 2),
         SchemaType::Json => {
-            let (shared, own) = (json_keywords(dice.fork(), 1, false), json_keywords(dice.fork(), 2, true));
+            let shared = json_keywords(dice.fork(), 1, false);
+            let own = json_keywords(dice.fork(), 2, true);
             let draft = "'$schema':'https://json-schema.org/draft/2020-12/schema'";
             (format!("{{{draft},'$defs':{{'d':{{{shared}}}}},{own}}}"), json_value(dice, 2))
         }
@@ -55,9 +58,10 @@ pub fn schema_and_record(language: SchemaType, seed: u64, variant: u64) -> (Stri
 
 const ATTRIBUTES: &str = r"||,'z':1.50,'a':{'y':[1e9,null],'x':-0}|,'doc':'ä\n\u001f/'|,'connect.name':'n'";
 
-/// The full name, and the attributes that give it.
+/// Returns a full name and the attributes that declare it.
 fn avro_name(dice: &mut Dice, path: &str) -> (String, String) {
-    let (namespace, suffix) = (dice.pick("n|n|m.k"), dice.pick("||X"));
+    let namespace = dice.pick("n|n|m.k");
+    let suffix = dice.pick("||X");
     let aliases = dice.pick("|,'aliases':['@X','n.@']|,'aliases':['@']").replace('@', path);
     let name = dice
         .pick("'name':'#.@'|'namespace':'#','name':'@'")
@@ -94,14 +98,15 @@ fn avro_record(mut dice: Dice, path: &str, depth: usize) -> (String, String) {
 fn avro_type(mut dice: Dice, path: &str, depth: usize) -> (String, String) {
     let (schema, values) = match dice.below(if depth == 0 { 5 } else { 8 }) {
         0..3 => {
-            // Java prints a float with the digits of a double, so these are exact in both.
+            // Java prints a float with the digits of a double, so use values that are exact in both types.
             let primitives = "boolean true|int 0 -2147483648|long 64 9223372036854775807|float 0.125 3e7 -2|\
                               double 1e-5 12.25 4.9e-324|string '' 'ä\\t€'|bytes 'ÿ\\u0000'";
             let (name, values) = dice.pick(primitives).split_once(' ').unwrap();
             (format!("{{'type':'{name}'{}}}", dice.pick(ATTRIBUTES)), values.replace(' ', "|"))
         }
         3 => {
-            let (symbols, default) = (dice.pick("'A'|'B','A'|'A','B','C'"), dice.pick("|'default':'A',"));
+            let symbols = dice.pick("'A'|'B','A'|'A','B','C'");
+            let default = dice.pick("|'default':'A',");
             (
                 format!("{{{default}'type':'enum','symbols':[{symbols}],{}}}", avro_name(&mut dice, path).1),
                 "'A'".to_owned(),
@@ -125,8 +130,11 @@ fn avro_type(mut dice: Dice, path: &str, depth: usize) -> (String, String) {
     (schema, dice.pick(&values).to_owned())
 }
 
-/// `#` is a small number, `%` a value, `@` a subschema. Left out is what compatibility takes on trust: defaults,
-/// branches of `oneOf` that overlap, and `unevaluated` beside branches.
+/// Generates the keywords of a JSON Schema. In the templates, `#` is a small number, `%` a value and `@` a
+/// subschema.
+///
+/// Cases in which the compatibility check relies on an assumption are not generated: defaults, overlapping
+/// `oneOf` branches, and `unevaluated` keywords next to branches.
 fn json_keywords(mut dice: Dice, depth: usize, may_refer: bool) -> String {
     const SIMPLE: &str = "'type':'integer'|'type':'number'|'type':['string','null']|'type':'object'|'type':'array'|\
         'enum':[%,%,%]|'const':%|'minimum':#|'exclusiveMinimum':#|'maximum':#|'exclusiveMaximum':#|'multipleOf':#.5|\
@@ -170,7 +178,7 @@ pub fn json_value(mut dice: Dice, depth: usize) -> String {
     }
 }
 
-/// Types with values; `$` is the package of the well-known types.
+/// Field types with sample values. `$` stands for the package of the well-known types.
 const PROTOBUF_TYPES: &str = "int32 0 -1|int64 '-9223372036854775808'|uint32 4294967295|uint64 '18446744073709551615'|\
     sint32 -2147483648|sint64 '-3'|fixed32 7|fixed64 '8'|sfixed32 -7|sfixed64 '-8'|bool true false|float 0.1 'Infinity'|\
     double 1e300 0|string '' 'ä\\n'|bytes '/+8='|E 'Z' 'O'|M.E 'O'|N {} {'x':[1,2]}|\
@@ -188,7 +196,9 @@ fn protobuf(mut dice: Dice) -> (String, String) {
         ),
     ][dice.state as usize % 4];
     let package = format!("p{}", dice.state);
-    let (mut fields, mut oneof, mut members) = (String::new(), String::new(), Vec::new());
+    let mut fields = String::new();
+    let mut oneof = String::new();
+    let mut members = Vec::new();
     dice.some("3|1|2|16|2048", |number, mut dice| {
         let (type_name, values) = dice.pick(PROTOBUF_TYPES).split_once(' ').unwrap();
         let name = format!("{}{number}", dice.pick("a|b_c"));
@@ -196,7 +206,8 @@ fn protobuf(mut dice: Dice) -> (String, String) {
             "{name} = {number}{};",
             dice.pick("|| [deprecated = true]| [json_name = 'j@']").replace('@', number)
         );
-        let (label, key) = (dice.pick(labels), dice.pick("string|int32|sint64"));
+        let label = dice.pick(labels);
+        let key = dice.pick("string|int32|sint64");
         let value = dice.pick(&values.replace(' ', "|")).to_owned();
         match label {
             "oneof" if !oneof.is_empty() => {}

@@ -1,10 +1,10 @@
-//! JSON Schema, rule by rule.
+//! Tests for each JSON Schema parsing, compatibility and validation rule.
 
 use crate::{check_changes, check_mistakes, parse, parse_with, quotes, rows, verdict};
 use klamm_schema::SchemaType::Json;
 use klamm_schema::{Policy, Schema};
 
-/// With short words for what the tables say often.
+/// Parses a schema after expanding the abbreviations that the tables use.
 fn json(text: &str) -> Schema {
     let words = [
         ("INT", "{'type':'integer'}"),
@@ -20,7 +20,7 @@ fn json(text: &str) -> Schema {
 }
 
 #[test]
-fn the_text_keeps_its_order_and_the_normal_form_sorts() {
+fn the_canonical_text_keeps_member_order_and_the_normalized_text_is_sorted() {
     let schema = json("{ HAS: {'b': true, 'a': {}}, 'maximum': 1.50 }");
     assert_eq!(schema.canonical(), quotes("{'properties':{'b':true,'a':{}},'maximum':1.50}"));
     assert_eq!(schema.normalized(), quotes("{'maximum':1.50,'properties':{'a':{},'b':true}}"));
@@ -32,7 +32,7 @@ fn the_text_keeps_its_order_and_the_normal_form_sorts() {
 }
 
 #[test]
-fn a_mistake_has_its_place() {
+fn schema_errors_report_their_location() {
     let table = "
         [] | expected an object | refused
         {'a' 1} | line 1, column 6 | refused
@@ -41,7 +41,7 @@ fn a_mistake_has_its_place() {
         {'minLength':-1} | at /minLength | read
         {'multipleOf':0} | at /multipleOf | read
         {'items':{'$ref':'#/nowhere'}} | at /items/$ref | read
-        {'$ref':'https://schemas.invalid/a.json'} | nothing is fetched | read";
+        {'$ref':'https://schemas.invalid/a.json'} | remote schemas are not fetched | read";
     check_mistakes(Json, table);
 }
 
@@ -62,7 +62,7 @@ fn a_reference_is_found_by_name_or_id_and_compared() {
 }
 
 #[test]
-fn loosening_is_fine_and_the_reverse_is_not() {
+fn loosening_a_constraint_is_compatible_and_tightening_it_is_not() {
     let table = "
         {'title':'a','$id':'a','default':1} | {'description':'b','format':'date'} | fine | fine
         INT | NUM | fine | TYPE
@@ -101,7 +101,7 @@ fn loosening_is_fine_and_the_reverse_is_not() {
 }
 
 #[test]
-fn properties_and_items_come_and_go_by_the_content_model() {
+fn adding_and_removing_properties_and_items_follows_the_content_model() {
     let table = "
         {} | {HAS:{'a':INT}} | PROPERTY_ADDED_TO_OPEN | fine
         {} | {HAS:{'a':true}} | fine | fine
@@ -130,7 +130,7 @@ fn properties_and_items_come_and_go_by_the_content_model() {
 }
 
 #[test]
-fn leniency_is_for_properties_that_one_side_lacks() {
+fn the_lenient_policy_only_relaxes_properties_that_one_side_lacks() {
     let table = "
         {} | {HAS:{'a':INT}} | fine | fine
         {} | {HAS:{'a':INT},'required':['a']} | REQUIRED | fine
@@ -152,7 +152,7 @@ fn leniency_is_for_properties_that_one_side_lacks() {
 fn a_record_is_validated() {
     let table = r"
         INT | 1.0 | 1.5 | expected integer
-        {'enum':[{'a':1,'b':2}]} | {'b':2.0,'a':1} | {'a':1} | is none of
+        {'enum':[{'a':1,'b':2}]} | {'b':2.0,'a':1} | {'a':1} | is not one of
         {'maximum':9007199254740992} | 9007199254740992 | 9007199254740993 | at most
         {'multipleOf':0.1} | 0.3 | 0.35 | multiple of 0.1
         {'maxLength':1} | '😀' | 'ab' | 0 to 1 characters
@@ -192,7 +192,7 @@ fn a_lenient_reader_must_accept_the_properties_that_it_has_dropped() {
 }
 
 #[test]
-fn a_broken_definition_matters_only_if_it_is_used_and_a_broken_pattern_is_refused() {
+fn invalid_definitions_are_rejected_only_if_used_and_invalid_patterns_are_rejected() {
     let broken = "'definitions':{'broken':{'type':'text'}}";
     assert!(parse_with(Json, &format!("{{{broken}}}"), &[]).is_ok());
     assert!(parse_with(Json, &format!("{{{broken},'$ref':'#/definitions/broken'}}"), &[]).is_err());
@@ -219,7 +219,7 @@ fn hundreds_of_event_types_are_compared_in_any_order() {
 }
 
 #[test]
-fn backtracking_is_charged_to_the_record() {
+fn backtracking_counts_against_the_budget_of_the_record() {
     let schema = parse(Json, r"{'items':{'pattern':'^(?:(a|a)*\\1b|a+)$'}}");
     let record = |count| serde_json::json!(vec!["a".repeat(13); count]).to_string();
     assert!(schema.encode(&record(2), None).is_ok());

@@ -1,4 +1,4 @@
-//! Decimals, dates, times and UUIDs as text.
+//! Tests for reading and writing decimals, dates, times and UUIDs as text.
 
 use crate::{from_hex, parse, quotes, rows};
 use klamm_schema::JsonForm::{Readable, Standard};
@@ -27,7 +27,7 @@ fn record(value: &str) -> String {
 }
 
 #[test]
-fn avro_values_are_written_from_text_in_both_forms_and_shown_as_text_in_the_readable_one() {
+fn avro_logical_types_are_encoded_from_text_in_both_forms_and_decoded_to_text_in_the_readable_form() {
     let table = "
         price | '19.99' | 04 07cf | '19.99'
         price | 19.9 | 04 07c6 | '19.90'
@@ -60,12 +60,12 @@ fn avro_values_are_written_from_text_in_both_forms_and_shown_as_text_in_the_read
 }
 
 #[test]
-fn a_value_that_would_be_stored_as_another_is_refused() {
+fn a_value_that_cannot_be_stored_faithfully_is_rejected() {
     let table = "
         price | 19.999 | more than 2 digits after
         price | 12345678.9 | precision 9
         price | '19,99' | not a decimal number
-        wide price | '19.99' | leave out the quotes
+        wide price | '19.99' | omit the quotes
         float | 1e60 | too large for a float
         date | '2026-01-31T12:00:00' | a date such as
         optional date | '31.01.2026' | a date such as
@@ -102,7 +102,7 @@ fn built_in_protobuf_messages_are_text_in_the_readable_form() {
 }
 
 #[test]
-fn a_branch_that_takes_the_value_as_it_is_comes_first() {
+fn a_branch_that_needs_no_conversion_is_preferred() {
     let table = "
         {'type':'long','logicalType':'timestamp-millis'},'string' | '2026-01-31T12:30:00Z' | string
         {'type':'bytes','logicalType':'decimal','precision':9,'scale':2},'double' | 1.5 | double

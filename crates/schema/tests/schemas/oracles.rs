@@ -1,5 +1,5 @@
-//! Other implementations judge generated schemas. They are downloaded, so these tests are in the interop tier:
-//! `cargo xtask test --interop -p schema --nocapture`.
+//! Compares results on generated schemas with other implementations. Those have to be downloaded, so these
+//! tests are in the interop tier: `cargo xtask test --interop -p schema --nocapture`.
 
 use crate::generate::{Dice, json_value, schema_and_record};
 use crate::protobuf::EVERYTHING;
@@ -10,7 +10,7 @@ use klamm_schema::SchemaType::{Avro, Json, Protobuf};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Where an oracle is installed and run.
+/// A temporary directory in which an oracle is installed and run.
 struct Folder(tempfile::TempDir);
 
 impl Folder {
@@ -60,10 +60,12 @@ fn avro_agrees_with_java() {
          <artifactId>avro</artifactId><version>1.12.1</version></dependency></dependencies></project>",
     );
     folder.run("mvn -q -B dependency:copy-dependencies -DoutputDirectory=libs");
-    let (mut questions, mut ours) = (Vec::new(), Vec::new());
+    let mut questions = Vec::new();
+    let mut ours = Vec::new();
     for seed in 0..PAIR_COUNT {
         let [(new, _), (old, record)] = [0, 1].map(|variant| schema_and_record(Avro, seed, variant));
-        let (reader, writer) = (parse(Avro, &new), parse(Avro, &old));
+        let reader = parse(Avro, &new);
+        let writer = parse(Avro, &old);
         let bytes = writer.encode(&record, None).unwrap();
         let verdict =
             if verdict(&reader, &writer, Policy::Strict) == "fine" { "COMPATIBLE" } else { "INCOMPATIBLE" };
@@ -79,7 +81,8 @@ fn avro_agrees_with_java() {
     (0..ours.len()).for_each(|index| assert_eq!(ours[index], theirs[index], "{}", questions[index]));
     let incompatible_count = ours.iter().filter(|answer| answer.contains("INCOMPATIBLE")).count();
     println!(
-        "Avro: text, verdict and record as Java's in {PAIR_COUNT} pairs, {incompatible_count} of them incompatible"
+        "Avro: canonical text, verdict and record match Java's for {PAIR_COUNT} pairs, of which \
+         {incompatible_count} are incompatible"
     );
 }
 
@@ -90,7 +93,7 @@ fn descriptors_and_records_agree_with_buf() {
     let folder = Folder::with_buf();
     let meta = include_str!("../../src/protobuf/builtin/confluent.txt").split("\n\n").next().unwrap();
     folder.write("module/confluent/meta.proto", meta);
-    // A set of descriptors is a message like any other, and this is the shortest way into one and out of it.
+    // A descriptor set is an ordinary message, so a schema for it is the simplest way to read and write one.
     let set = parse(Protobuf, "message Set { repeated bytes file = 1; }");
     let files =
         |bytes: &[u8]| serde_json::from_str::<Value>(&set.decode(&[&[0], bytes].concat()).unwrap()).unwrap();
@@ -131,19 +134,22 @@ fn descriptors_and_records_agree_with_buf() {
         let printed = schema.decode(&[&[0], &their_bytes[..]].concat()).unwrap();
         let expected = convert("record.json", record.as_bytes(), "json");
         assert_eq!(convert("record.json", printed.as_bytes(), "json"), expected, "{text} {record}");
-        // The order of fields is free, and buf reads no empty file.
+        // Field order is unspecified, so compare lengths instead of bytes. buf cannot read an empty file.
         assert_eq!(bytes.len() - 1, their_bytes.len(), "{text} {record}");
         assert!(
             their_bytes.is_empty() || convert("record.binpb", &bytes[1..], "json") == expected,
             "{text} {record}"
         );
     }
-    println!("Protobuf: descriptors and records, both ways, as buf's for {} schemas", SCHEMA_COUNT + 1);
+    println!(
+        "Protobuf: descriptors and records match buf's in both directions for {} schemas",
+        SCHEMA_COUNT + 1
+    );
 }
 
 #[test]
 #[ignore = "interop: needs npm"]
-fn compatibility_differs_from_bufs_only_where_it_is_meant_to() {
+fn compatibility_differs_from_buf_only_in_known_cases() {
     const PAIR_COUNT: u64 = 2_000;
     let folder = Folder::with_buf();
     let mut ours = Vec::new();
@@ -155,7 +161,7 @@ fn compatibility_differs_from_bufs_only_where_it_is_meant_to() {
         });
         ours.push(verdict(&new, &old, Policy::Strict));
     }
-    // A registry lets a field go without reserving its number.
+    // A registry allows a field to be deleted without reserving its number.
     folder.write(
         "new/buf.yaml",
         "{version: v2, breaking: {use: [WIRE], except: [FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED]}}",
@@ -173,17 +179,17 @@ fn compatibility_differs_from_bufs_only_where_it_is_meant_to() {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for (seed, ours) in ours.into_iter().enumerate() {
         let outcome = match (ours, theirs.get(&seed)) {
-            ("fine", None) => "both fine",
+            ("fine", None) => "both compatible",
             ("fine", Some(findings)) => {
                 findings.iter().map(|finding| allowed_by_registries(finding)).min().unwrap()
             }
             (_, Some(_)) => "both breaking",
-            ("ONEOF_FIELD_REMOVED", None) => "only we: field deleted from a oneof",
-            (rule, None) => panic!("only we find {rule} for seed {seed}"),
+            ("ONEOF_FIELD_REMOVED", None) => "only Klamm: field deleted from a oneof",
+            (rule, None) => panic!("only Klamm reports {rule} for seed {seed}"),
         };
         *counts.entry(outcome).or_default() += 1;
     }
-    println!("Protobuf: {PAIR_COUNT} pairs beside buf breaking: {counts:#?}");
+    println!("Protobuf: {PAIR_COUNT} pairs compared with buf breaking: {counts:#?}");
 }
 
 fn allowed_by_registries(finding: &str) -> &'static str {
@@ -198,7 +204,7 @@ fn allowed_by_registries(finding: &str) -> &'static str {
     known
         .iter()
         .find(|known| finding.contains(known.0))
-        .unwrap_or_else(|| panic!("only buf finds {finding}"))
+        .unwrap_or_else(|| panic!("only buf reports {finding}"))
         .1
 }
 
@@ -214,7 +220,9 @@ fn json_schema_agrees_with_python() {
         "import json, jsonschema\nfor schema, values in map(json.loads, open('questions')):\n    \
          print(*map(int, map(jsonschema.Draft202012Validator(schema).is_valid, values)), sep='')",
     );
-    let (mut questions, mut ours, mut compatible) = (Vec::new(), Vec::new(), Vec::new());
+    let mut questions = Vec::new();
+    let mut ours = Vec::new();
+    let mut compatible = Vec::new();
     for seed in 0..PAIR_COUNT {
         let values: Vec<String> =
             (0..VALUE_COUNT).map(|index| json_value(Dice::new(seed + index, 0), 2)).collect();
@@ -245,13 +253,14 @@ fn json_schema_agrees_with_python() {
         kept_count += theirs[old].matches('1').count();
     }
     println!(
-        "JSON Schema: {} validations as Python's; {} changes called compatible kept all {kept_count} valid values valid",
+        "JSON Schema: {} validations match Python's; across {} compatible changes, all {kept_count} \
+         valid values stayed valid",
         2 * PAIR_COUNT * VALUE_COUNT,
         compatible.len()
     );
 }
 
-/// buf writes the default JSON name of each field, and Confluent's registry leaves it out.
+/// Removes `jsonName`. buf writes the default JSON name of each field, but Confluent's registry omits it.
 fn without_json_names(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(without_json_names).collect(),

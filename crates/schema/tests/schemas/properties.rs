@@ -1,4 +1,4 @@
-//! What holds of every generated schema.
+//! Properties that hold for every generated schema.
 
 use crate::generate::{Dice, json_value, schema_and_record};
 use crate::{parse, verdict};
@@ -10,10 +10,11 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn printed_forms_are_fixed_points_and_mean_the_same(seed: u64) {
+    fn printed_forms_are_stable_and_equivalent(seed: u64) {
         for language in [Avro, Json, Protobuf] {
             let schema = parse(language, &schema_and_record(language, seed, 0).0);
-            let (stored, normal) = (parse(language, schema.canonical()), parse(language, &schema.normalized()));
+            let stored = parse(language, schema.canonical());
+            let normal = parse(language, &schema.normalized());
             prop_assert_eq!(stored.canonical(), schema.canonical());
             prop_assert!(stored.is_same_as(&schema));
             prop_assert_eq!(normal.canonical(), schema.normalized());
@@ -28,7 +29,7 @@ proptest! {
     }
 
     #[test]
-    fn a_record_comes_back(seed: u64) {
+    fn records_round_trip(seed: u64) {
         for language in [Avro, Protobuf] {
             let (text, record) = schema_and_record(language, seed, 0);
             let schema = parse(language, &text);
@@ -38,9 +39,9 @@ proptest! {
     }
 
     #[test]
-    fn damage_gets_an_answer(seed: u64, place: usize, byte: u8) {
+    fn corrupted_input_does_not_panic(seed: u64, position: usize, byte: u8) {
         let damaged = |mut bytes: Vec<u8>| {
-            bytes.insert(place % (bytes.len() + 1), byte);
+            bytes.insert(position % (bytes.len() + 1), byte);
             bytes
         };
         for language in [Avro, Json, Protobuf] {
@@ -54,7 +55,7 @@ proptest! {
     }
 
     #[test]
-    fn a_compatible_json_schema_takes_what_the_old_one_took(seed: u64) {
+    fn a_compatible_json_schema_accepts_every_value_that_the_old_one_accepted(seed: u64) {
         let versions = [0, 1, 2, 3].map(|variant| parse(Json, &schema_and_record(Json, seed, variant).0));
         let values: Vec<String> = (0..60).map(|index| json_value(Dice::new(seed ^ index, 0), 2)).collect();
         for old in &versions {

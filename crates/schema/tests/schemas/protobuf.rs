@@ -1,17 +1,18 @@
-//! Protobuf, rule by rule.
+//! Tests for each Protobuf parsing, compatibility and encoding rule.
 
 use crate::{check_changes, check_mistakes, from_hex, parse, parse_with, quotes, rows, verdict};
 use klamm_schema::SchemaType::Protobuf;
 use klamm_schema::{Policy, Schema};
 
-/// Most of the grammar, as canonical text.
+/// A file in canonical form that uses most of the grammar.
 pub const EVERYTHING: &str = include_str!("everything.proto");
 
 fn proto3(text: &str) -> Schema {
     parse(Protobuf, &format!("syntax = 'proto3'; {text}"))
 }
 
-/// In `fields` `$` stands for the package of the well-known types.
+/// Builds a schema whose message `M` has `fields`, in which `$` stands for the package of the well-known
+/// types.
 fn message(fields: &str) -> Schema {
     let files = ["any", "duration", "field_mask", "struct", "timestamp", "wrappers"];
     let imports = files.map(|file| format!("import 'google/protobuf/{file}.proto';")).concat();
@@ -32,7 +33,7 @@ fn text_and_descriptor_are_the_same_schema() {
 }
 
 #[test]
-fn the_normal_form_sorts_all_but_messages() {
+fn normalization_sorts_everything_except_messages() {
     let schema =
         proto3("package p; message B { A y = 2 [lazy = true, deprecated = true]; bool x = 1; } message A {}");
     let expected = "syntax = 'proto3';\npackage p;\n\nmessage B {\n  bool x = 1;\n  .p.A y = 2 [\n    \
@@ -43,7 +44,7 @@ fn the_normal_form_sorts_all_but_messages() {
 }
 
 #[test]
-fn a_message_keeps_its_position_beside_maps() {
+fn a_nested_message_keeps_its_index_next_to_maps() {
     let entry =
         "repeated AEntry a = 1; message AEntry { option map_entry = true; bool key = 1; bool value = 2; }";
     assert!(message(entry).is_same_as(&message("map<bool, bool> a = 1;")));
@@ -68,37 +69,38 @@ fn imports_are_references_or_built_in() {
                 .unwrap();
             parse_with(Protobuf, text, &[("a", &imported)]).unwrap()
         });
-        let expected = "FIELD_SCALAR_KIND_CHANGED at /p.A/a: the reader has `string`, the writer `bool`";
+        let expected =
+            "FIELD_SCALAR_KIND_CHANGED at /p.A/a: the reader has `string`, but the writer has `bool`";
         assert_eq!(new.reads(&old, Policy::Strict).unwrap()[0].to_string(), expected);
         assert_eq!(new.encode("{}", None), Ok(vec![0]));
     }
 }
 
 #[test]
-fn a_mistake_has_its_place() {
+fn schema_errors_report_their_location() {
     let table = "
         message M { optional bool a = 1 } | line 1, column 33: expected `;` | refused
         nonsense | line 1, column 1 | refused
-        Cv8B | bytes are announced | refused
+        Cv8B | bytes, but only | refused
         syntax = 'proto4'; | unknown syntax | refused
         message M { optional bool a = 0; } | a number from 1 | refused
         message M { map<float, M> a = 1; } | as the key | refused
         message M {} message M {} | defined twice | refused
         import 'a.proto'; message M { optional A a = 1; } | neither a reference nor built in | read
         message M { optional X a = 1; } | at /M/a: the type `X` | read
-        message M { bool a = 1; } | a field of proto2 | read
+        message M { bool a = 1; } | a proto2 field | read
         message M { optional M a = 1; optional M b = 1; } | at /M/b: the number 1 is used twice | read
         message M { reserved 1 to 3; optional M a = 3; } | is reserved | read
         message M { optional bool a = 1 [default = 'x']; } | at /M/a: the default | read
         enum E { A = 0; } enum F { A = 0; } | `A` is defined twice | read
-        syntax = 'proto3'; enum E { A = 1; } | first value | read
-        syntax = 'proto3'; message M { bool a_b = 1; bool aB = 2; } | in JSON | read
-        syntax = 'proto3'; message M { required M a = 1; } | no required | read";
+        syntax = 'proto3'; enum E { A = 1; } | first enum value | read
+        syntax = 'proto3'; message M { bool a_b = 1; bool aB = 2; } | same JSON name | read
+        syntax = 'proto3'; message M { required M a = 1; } | required fields are not allowed | read";
     check_mistakes(Protobuf, table);
 }
 
 #[test]
-fn scalars_change_within_their_group() {
+fn scalar_types_are_compatible_only_within_their_group() {
     let groups = "int32 int64 uint32 uint64 bool E,sint32 sint64,string bytes,fixed32 sfixed32,fixed64 sfixed64,float,double";
     let all: Vec<_> = (groups.split(','))
         .flat_map(|group| group.split(' ').map(move |name| (group, message(&format!("{name} a = 1;")))))
@@ -112,7 +114,7 @@ fn scalars_change_within_their_group() {
 }
 
 #[test]
-fn files_and_fields_change_by_the_rules() {
+fn file_and_field_changes_follow_the_compatibility_rules() {
     let files = "
         package a; | package b; | PACKAGE | PACKAGE
         message A {} | message B {} message A {} | fine | MESSAGE_REMOVED
@@ -141,7 +143,7 @@ fn files_and_fields_change_by_the_rules() {
 }
 
 #[test]
-fn records_go_both_ways() {
+fn records_are_encoded_and_decoded() {
     let table = "
         int32 a_b = 1; N c = 2; repeated E d = 3; | {'a_b':0,'c':null} | 00 | {'aB':0,'d':[]}
         optional int32 a = 1; | {'a':0} | 00 0800 | {'a':0}
@@ -160,17 +162,15 @@ fn records_go_both_ways() {
         assert_eq!(message(fields).encode(&quotes(given), None), Ok(from_hex(bytes)), "{given}");
         assert_eq!(message(fields).decode(&from_hex(bytes)), Ok(quotes(printed)));
     }
-    let (schema, text) = (
-        parse(Protobuf, EVERYTHING),
-        quotes("{'id':'1','states':[],'lines':{},'[shop.orders.Line.extra]':{'part':[{}]}}"),
-    );
+    let schema = parse(Protobuf, EVERYTHING);
+    let text = quotes("{'id':'1','states':[],'lines':{},'[shop.orders.Line.extra]':{'part':[{}]}}");
     assert_eq!(schema.encode(&text, None), Ok(from_hex("00 0801 a20602 0b0c")));
     assert_eq!(schema.decode(&from_hex("00 0801 a20602 0b0c")), Ok(text));
     assert_eq!(schema.encode("{}", Some("shop.orders.Order")).unwrap_err().place, "/id");
 }
 
 #[test]
-fn all_that_writers_may_write_is_read() {
+fn every_valid_wire_encoding_is_decoded() {
     let table = "
         int32 a = 1; | 0200 0801 1005 0802 | {'a':2}
         repeated int32 a = 1; | 00 0801 0a020203 | {'a':[1,2,3]}
@@ -183,7 +183,7 @@ fn all_that_writers_may_write_is_read() {
 }
 
 #[test]
-fn a_wrong_record_is_refused_with_its_place() {
+fn invalid_records_are_rejected_with_their_location() {
     let schema = message("oneof o { N a = 1; uint32 b = 2; } $Timestamp c = 3; repeated float d = 4;");
     let texts = "
         {'a':{'z':1}} | /a/z
@@ -201,17 +201,18 @@ fn a_wrong_record_is_refused_with_its_place() {
 }
 
 #[test]
-fn a_path_that_counts_the_entries_of_maps_finds_the_nested_message() {
+fn message_indexes_that_count_map_entries_resolve_to_the_nested_message() {
     let outer = "message Outer { map<string, string> labels = 1; message Note { string text = 1; } }";
     assert_eq!(proto3(outer).decode(&from_hex("04 00 02 0a 02 6869")), Ok(quotes("{'text':'hi'}")));
-    // With two nested messages, the position fits both ways of counting, so the record's fields decide.
+    // With two nested messages, the index is valid under both ways of counting, so the record's fields
+    // decide.
     let two = proto3(&outer.replace("} }", "} message Count { int32 n = 1; } }"));
     assert_eq!(two.decode(&from_hex("04 00 02 0a 02 6869")), Ok(quotes("{'text':'hi'}")));
     assert_eq!(two.decode(&from_hex("04 00 02 08 07")), Ok(quotes("{'n':7}")));
 }
 
 #[test]
-fn an_import_for_options_alone_needs_no_reference() {
+fn an_import_used_only_for_options_needs_no_reference() {
     let schema = proto3(
         "import 'validate/validate.proto'; message M { string a = 1 [(validate.rules).string.min_len = 1]; }",
     );
@@ -219,7 +220,7 @@ fn an_import_for_options_alone_needs_no_reference() {
 }
 
 #[test]
-fn a_message_may_move_to_another_package_if_its_fields_fit() {
+fn a_message_may_move_to_another_package_if_its_fields_are_compatible() {
     let user = |package: &str, field: &str| {
         let money = format!("syntax = 'proto3'; package {package}; message Money {{ {field} units = 1; }}");
         let text = format!("syntax = 'proto3'; import 'money.proto'; message M {{ {package}.Money a = 1; }}");
@@ -233,7 +234,7 @@ fn a_message_may_move_to_another_package_if_its_fields_fit() {
 }
 
 #[test]
-fn a_descriptor_has_a_json_name_only_where_the_text_gives_one() {
+fn a_descriptor_has_a_json_name_only_if_the_text_sets_one() {
     let descriptor = proto3("message M { int32 first_name = 1; int32 b = 2 [json_name = 'givenName']; }")
         .formatted("serialized");
     let bytes = base64::Engine::decode(&base64::prelude::BASE64_STANDARD, descriptor.unwrap()).unwrap();
@@ -242,7 +243,7 @@ fn a_descriptor_has_a_json_name_only_where_the_text_gives_one() {
 }
 
 #[test]
-fn a_message_of_the_same_short_name_in_another_parent_is_another_type() {
+fn a_message_with_the_same_short_name_in_another_parent_is_a_different_type() {
     let with = |name| {
         proto3(&format!(
             "message M {{ {name}.Id a = 1; }} message Cat {{ message Id {{}} }} message Dog {{ message Id {{}} }}"
