@@ -1,4 +1,4 @@
-//! Records from and to serde types.
+//! Tests for converting records to and from serde types.
 
 use crate::{parse, quotes};
 use klamm_schema::SchemaType::{Avro, Json, Protobuf};
@@ -42,7 +42,7 @@ fn schemas() -> [Schema; 3] {
 }
 
 #[test]
-fn a_struct_is_read_as_it_was_written() {
+fn a_struct_round_trips() {
     let full = Order {
         order_id: i64::MAX,
         price: "19.99".to_owned(),
@@ -70,7 +70,7 @@ fn a_struct_is_read_as_it_was_written() {
 }
 
 #[test]
-fn a_value_that_does_not_fit_is_refused_with_its_field() {
+fn a_mismatched_value_is_rejected_with_its_field_name() {
     for schema in schemas() {
         let error =
             schema.serialize(&serde_json::json!({ "weight": 1, "order_id": true }), None).unwrap_err();
@@ -79,7 +79,7 @@ fn a_value_that_does_not_fit_is_refused_with_its_field() {
 }
 
 #[test]
-fn an_enum_chooses_the_branch_of_an_avro_union() {
+fn an_enum_variant_selects_the_branch_of_an_avro_union() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum Event {
         Opened { id: i32 },
@@ -114,7 +114,8 @@ fn a_variant_that_is_named_like_a_type_is_not_mistaken_for_it() {
         String(String),
     }
     let symbols = "{'type':'enum','name':'Payment','symbols':['Payment','Refund','Null']}";
-    let (plain, optional) = (parse(Avro, symbols), parse(Avro, &format!("[{symbols},'null']")));
+    let plain = parse(Avro, symbols);
+    let optional = parse(Avro, &format!("[{symbols},'null']"));
     assert_eq!(plain.deserialize(&[2]), Ok(Kind::Refund));
     assert_eq!(plain.serialize(&Kind::Null, None), Ok(vec![4]));
     assert_eq!(optional.deserialize(&[0, 2]), Ok(Some(Kind::Refund)));

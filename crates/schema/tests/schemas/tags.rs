@@ -1,4 +1,4 @@
-//! Tags on records and fields.
+//! Tests for tags on records and fields.
 
 use crate::{parse, rows};
 use klamm_schema::{Entity, EntityKind, SchemaType, TagChange};
@@ -37,7 +37,7 @@ fn a_tag_is_added_found_and_removed_by_its_path() {
 }
 
 #[test]
-fn a_short_name_that_fits_two_fields_is_refused() {
+fn a_short_name_that_matches_two_fields_is_rejected() {
     let address = |namespace| {
         format!("{{'type':'record','name':'{namespace}.Address','fields':[{{'name':'s','type':'int'}}]}}")
     };
@@ -50,7 +50,7 @@ fn a_short_name_that_fits_two_fields_is_refused() {
 }
 
 #[test]
-fn a_descriptor_has_the_tags_of_a_text_that_does_not_import_their_definition() {
+fn a_descriptor_keeps_tags_when_the_text_does_not_import_their_definition() {
     let text = "syntax = 'proto3'; message M { string a = 1 [(confluent.field_meta).tags = 'PII']; }";
     let schema = parse(SchemaType::Protobuf, text);
     assert_eq!(parse(SchemaType::Protobuf, &schema.formatted("serialized").unwrap()).tags(), schema.tags());
