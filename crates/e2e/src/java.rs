@@ -1,4 +1,4 @@
-//! Kafka's own command line tools, fetched once from Maven Central.
+//! Kafka's own command-line tools, downloaded once from Maven Central.
 
 use crate::kafka::{Layout, Node};
 use crate::process::{Finished, run};
@@ -9,11 +9,11 @@ use std::time::Duration;
 
 /// The Kafka release whose tools are used.
 pub const KAFKA_VERSION: &str = "4.4.0";
-/// The one before, whose directories open here as well.
+/// The previous Kafka release, whose data directories Klamm must also open.
 pub const KAFKA_VERSION_BEFORE: &str = "4.3.1";
 const AVRO_VERSION: &str = "1.12.1";
 
-/// A tool starts a virtual machine on a machine that is busy with other tests.
+/// Long enough for a tool's JVM to start on a machine that is busy with other tests.
 const TOOL_TIMEOUT: Duration = Duration::from_secs(90);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -25,24 +25,24 @@ pub struct Tools {
 }
 
 impl Tools {
-    /// The tools, or `None` after noting that the test `name` is skipped because Java or Maven is missing.
+    /// Returns the tools. If Java or Maven is missing, reports the test `name` as skipped and returns `None`.
     ///
     /// # Panics
-    /// When the jars cannot be fetched, and with `CI=true` when a program is missing.
+    /// Panics if the jars cannot be downloaded, or if a program is missing and `CI=true` is set.
     pub fn need(name: &str) -> Option<Self> {
         Self::need_version(name, KAFKA_VERSION)
     }
 
-    /// The same of another release.
+    /// Like [`Tools::require`], but for the given Kafka release.
     ///
     /// # Panics
-    /// As [`Tools::need`].
+    /// Panics under the same conditions as [`Tools::require`].
     pub fn need_version(name: &str, version: &str) -> Option<Self> {
         let java = skip::need(name, "java")?;
         let home = cache::folder().join(format!("kafka-{version}"));
         cache::fill_once(&home, || skip::need(name, "mvn").map(|mvn| fetch(&mvn, &home, version)))?;
         let tools = Self { java, home };
-        // The older release runs too rarely to repay its archive.
+        // The older release runs too rarely for a class archive to pay off.
         if version == KAFKA_VERSION {
             cache::fill_once(&tools.class_archive(), || {
                 tools.create_class_archive();
@@ -52,18 +52,19 @@ impl Tools {
         Some(tools)
     }
 
-    /// Kafka's jars and Apache Avro's, or `None` as [`Tools::need`].
+    /// Returns a class path with the jars of Kafka and Apache Avro, or `None` if the test is skipped.
     ///
     /// # Panics
-    /// As [`Tools::need`].
+    /// Panics under the same conditions as [`Tools::require`].
     pub fn class_path_with_avro(&self, name: &str) -> Option<String> {
         self.class_path_with(name, "org.apache.avro", "avro", AVRO_VERSION)
     }
 
-    /// The same with Kafka Streams, for stores in memory.
+    /// Returns a class path with the jars of Kafka and Kafka Streams, or `None` if the test is skipped. It
+    /// supports only in-memory state stores.
     ///
     /// # Panics
-    /// As [`Tools::need`].
+    /// Panics under the same conditions as [`Tools::require`].
     pub fn class_path_with_streams(&self, name: &str) -> Option<String> {
         self.class_path_with(name, "org.apache.kafka", "kafka-streams", KAFKA_VERSION)
     }
@@ -71,7 +72,7 @@ impl Tools {
     fn class_path_with(&self, name: &str, group: &str, artifact: &str, version: &str) -> Option<String> {
         let jar = self.home.join(format!("{artifact}-{version}.jar"));
         cache::fill_once(&jar, || {
-            // Maven would keep a file that an interrupted download has left.
+            // Maven would keep a partial file from an interrupted download.
             let _ = std::fs::remove_file(&jar);
             let mut mvn = Command::new(skip::need(name, "mvn")?);
             mvn.args(["-q", "-B", "dependency:copy", "-DoutputDirectory=."]).current_dir(&self.home);
@@ -81,31 +82,32 @@ impl Tools {
         Some(format!("{}/libs/*:{}", self.home.display(), jar.display()))
     }
 
-    /// A shell script that does what the distribution's script of the same name does: runs `class`.
+    /// Returns a shell script that runs `class`, as the corresponding script in Kafka's distribution does.
     pub fn script(&self, class: &str) -> String {
         let options: Vec<String> = self.options().iter().map(|option| format!("'{option}'")).collect();
         format!("#!/bin/sh\nexec '{}' {} {class} \"$@\"\n", self.java.display(), options.join(" "))
     }
 
-    /// The command that runs the main class `class`, not yet started.
+    /// Builds the command that runs the main class `class`, without starting it.
     pub fn command(&self, class: &str) -> Command {
         let mut command = Command::new(&self.java);
         command.args(self.options()).arg(class);
         command
     }
 
-    /// Runs the main class `class` to its end.
+    /// Runs the main class `class` to completion.
     ///
     /// # Panics
-    /// When it does not end in time.
+    /// Panics if the process does not exit in time.
     pub fn run(&self, class: &str, arguments: &[&str], stdin: &[u8]) -> Finished {
         run(self.command(class).args(arguments), stdin, TOOL_TIMEOUT)
     }
 
-    /// Options for a small JVM that starts quickly: a dozen of them share two cores.
+    /// Returns the options for a small JVM that starts quickly, because a dozen JVMs share two cores.
     fn options(&self) -> Vec<String> {
         let home = self.home.display();
-        // A JVM ignores an archive that is missing or that another version of Java has written; it should not say so.
+        // The JVM ignores an archive that is missing or comes from another Java version. Suppress its warning
+        // about that.
         let fixed =
             ["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", "-Xlog:cds*=off"];
         let mut options: Vec<String> = fixed.map(str::to_owned).into();
@@ -117,12 +119,13 @@ impl Tools {
         options
     }
 
-    /// Kafka's classes, already parsed and verified, which saves every JVM much of its start-up time.
+    /// Returns the path of the archive of Kafka's parsed and verified classes, which saves each JVM much of
+    /// its startup time.
     fn class_archive(&self) -> PathBuf {
         self.home.join("classes.jsa")
     }
 
-    /// Runs a broker and its clients in one JVM, which archives the classes that they have loaded.
+    /// Runs a broker and its clients in one JVM, which archives the loaded classes when it exits.
     fn create_class_archive(&self) {
         let _ = std::fs::remove_file(self.class_archive());
         let folder = crate::broker::folder();

@@ -1,7 +1,8 @@
-//! Apache Kafka itself as a process, on a directory that the test owns: the peer that must be able to go on where
-//! Klamm stopped, and the other way round.
+//! Runs Apache Kafka as a process on a directory that the test owns. Kafka must be able to continue from the
+//! data that Klamm leaves, and vice versa.
 //!
-//! One node with both roles, on loopback, on two ports that nobody else is given; small, because CI has two cores.
+//! The node is both broker and controller, and listens on two reserved loopback ports. It is configured to be
+//! small, because CI has two cores.
 
 use crate::broker::{Options, reserve_port};
 use crate::clients;
@@ -15,21 +16,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-/// A virtual machine that starts on a machine busy with other tests.
+/// Long enough for a JVM to start on a machine that is busy with other tests.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The cluster's id.
+/// The cluster ID.
 pub const CLUSTER_ID: &str = "kLaMmPeErKaFkA0000000A";
 
-/// How the quorum is written down.
+/// How the controller quorum is configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// `controller.quorum.voters`, kraft.version 0.
+    /// A static quorum: `controller.quorum.voters` and `kraft.version` 0.
     Static,
-    /// `format --standalone`, kraft.version 1.
+    /// A dynamic quorum: `format --standalone` and `kraft.version` 1.
     Standalone,
 }
 
-/// A node that Kafka and Klamm run in turn, from one `server.properties`.
+/// A node that Kafka and Klamm take turns running, from the same `server.properties`.
 pub struct Node<'a> {
     tools: &'a Tools,
     properties: PathBuf,
@@ -38,12 +39,13 @@ pub struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    /// Writes `server.properties` into `folder`. `more` are further properties, `log.dirs` among them.
+    /// Writes `server.properties` into `folder`. `extra_settings` must include `log.dirs`.
     ///
     /// # Panics
-    /// When the file cannot be written.
+    /// Panics if the file cannot be written.
     pub fn new(tools: &'a Tools, folder: &Path, layout: Layout, node_id: u32, more: &[(&str, &str)]) -> Self {
-        let (port, controller_port) = (reserve_port(), reserve_port());
+        let port = reserve_port();
+        let controller_port = reserve_port();
         let mut text = format!(
             "process.roles=broker,controller\nnode.id={node_id}\n\
              listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}\n\
@@ -68,10 +70,10 @@ impl<'a> Node<'a> {
         Self { tools, properties, layout, port }
     }
 
-    /// One more listener, named as its protocol.
+    /// Adds a listener that is named after its security protocol.
     ///
     /// # Panics
-    /// When the file cannot be written.
+    /// Panics if the file cannot be written.
     pub fn add_listener(&self, protocol: &str, address: SocketAddr) {
         let text = std::fs::read_to_string(&self.properties).expect("read server.properties");
         let own = format!("=PLAINTEXT://{}", self.address());
@@ -81,26 +83,26 @@ impl<'a> Node<'a> {
         std::fs::write(&self.properties, text).expect("write server.properties");
     }
 
-    /// Where clients begin, whoever runs.
+    /// Returns the value for `bootstrap.servers`, which is the same for Kafka and Klamm.
     pub fn bootstrap(&self) -> String {
         self.address().to_string()
     }
 
-    /// Where it listens, whoever runs.
+    /// Returns the listener's address, which is the same for Kafka and Klamm.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port))
     }
 
-    /// Formats the directories as Kafka's own tool does.
+    /// Formats the directories with Kafka's storage tool.
     ///
     /// # Panics
-    /// When that fails.
+    /// Panics if the tool fails.
     pub fn format(&self) {
         let more: &[&str] = if self.layout == Layout::Standalone { &["--standalone"] } else { &[] };
         format(self.tools, &self.properties, more);
     }
 
-    /// Klamm on the same directories, from the same file.
+    /// Returns the options that start Klamm with the same properties file and directories.
     pub fn klamm(&self) -> Options {
         Options::of_file(&self.properties)
     }
@@ -108,7 +110,7 @@ impl<'a> Node<'a> {
     /// Starts Kafka and waits until it has registered and leads every partition.
     ///
     /// # Panics
-    /// When it does not, with all it said.
+    /// Panics with Kafka's output if that does not happen in time.
     pub fn start_kafka(&self) -> Kafka {
         let mut kafka = Kafka::spawn(self.tools, &self.properties);
         let deadline = Instant::now() + TIMEOUT;
@@ -121,27 +123,27 @@ impl<'a> Node<'a> {
     }
 }
 
-/// Formats the directories of `properties` for the cluster [`CLUSTER_ID`], as Kafka's own tool does.
+/// Formats the directories in `properties` with Kafka's storage tool, using [`CLUSTER_ID`].
 ///
 /// # Panics
-/// When that fails.
+/// Panics if the tool fails.
 pub fn format(tools: &Tools, properties: &Path, more: &[&str]) {
     let properties = properties.to_str().expect("UTF-8");
     let arguments = [&["format", "--cluster-id", CLUSTER_ID, "--config", properties], more].concat();
     tools.run("kafka.tools.StorageTool", &arguments, b"").success();
 }
 
-/// A running Kafka. Dropped, it is killed.
+/// A running Kafka process. Dropping it kills the process.
 pub struct Kafka {
     child: Child,
     stderr: Lines,
 }
 
 impl Kafka {
-    /// Starts a node of Kafka's by its `server.properties`; it is not there yet.
+    /// Starts Kafka with a `server.properties` file, without waiting for it to be ready.
     ///
     /// # Panics
-    /// When Java does not start.
+    /// Panics if Java does not start.
     pub fn spawn(tools: &Tools, properties: &Path) -> Self {
         let mut command = tools.command("kafka.Kafka");
         command.arg(properties).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -150,12 +152,13 @@ impl Kafka {
         Self { child, stderr }
     }
 
-    /// SIGTERM, and gone when this returns.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Panics
-    /// When it does not end in time.
+    /// Panics if the process does not exit in time.
     pub fn stop(mut self) {
-        let id = Pid::from_raw(i32::try_from(self.child.id()).expect("a process id")).expect("not 0");
+        let id = Pid::from_raw(i32::try_from(self.child.id()).expect("a process id"))
+            .expect("a process id is not 0");
         kill_process(id, Signal::TERM).expect("signal Kafka");
         let ended = crate::wait::until_by(Instant::now() + TIMEOUT, || {
             self.child.try_wait().expect("wait for Kafka")
@@ -163,21 +166,21 @@ impl Kafka {
         assert!(ended.is_some(), "Kafka did not stop:\n{}", self.stderr.text());
     }
 
-    /// SIGKILL, and gone when this returns.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Panics
-    /// When it cannot be killed.
+    /// Panics if the process cannot be killed.
     pub fn kill_9(mut self) {
         self.child.kill().expect("kill Kafka");
         self.child.wait().expect("wait for Kafka");
     }
 
-    /// The process id.
+    /// Returns the process ID.
     pub fn process_id(&self) -> u32 {
         self.child.id()
     }
 
-    /// What it logged at WARN and above.
+    /// Returns everything that Kafka has logged at WARN and above.
     pub fn warnings(&self) -> String {
         self.stderr.text()
     }
@@ -188,7 +191,7 @@ impl Drop for Kafka {
         self.child.kill().ok();
         self.child.wait().ok();
         if std::thread::panicking() {
-            eprintln!("Kafka said:\n{}", self.stderr.text());
+            eprintln!("Kafka's stderr:\n{}", self.stderr.text());
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Three nodes of Apache Kafka as processes, each broker and controller: a cluster that a node of ours can join.
+//! A cluster of three Apache Kafka processes that a Klamm node can join. Each process is both broker and
+//! controller.
 //!
-//! On loopback, on ports that nobody else is given; small, because CI has two cores.
+//! The nodes listen on reserved loopback ports. They are configured to be small, because CI has two cores.
 
 use crate::broker::reserve_port;
 use crate::clients;
@@ -12,12 +13,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-/// Three virtual machines that start on a machine busy with other tests.
+/// Long enough for three JVMs to start on a machine that is busy with other tests.
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// The nodes' ids are 1 to this.
+/// The number of nodes. Node IDs start at 1.
 pub const NODES: usize = 3;
 
-/// The cluster. Dropped, it is killed.
+/// A running Kafka cluster. Dropping it kills the nodes.
 pub struct KafkaCluster<'a> {
     tools: &'a Tools,
     folder: PathBuf,
@@ -26,21 +27,23 @@ pub struct KafkaCluster<'a> {
 }
 
 impl<'a> KafkaCluster<'a> {
-    /// The cluster's id.
+    /// The cluster ID.
     pub const ID: &'static str = "kLaMmPeErKaFkA0000000A";
 
-    /// Formats and starts the nodes, and waits until they know one another. `more` are further properties of all.
+    /// Formats and starts the nodes, and waits until all of them appear in the metadata. `extra_settings` is
+    /// appended to every node's properties.
     ///
     /// # Panics
-    /// When they do not start.
+    /// Panics if the nodes do not start.
     pub fn start(tools: &'a Tools, folder: &Path, more: &str) -> Self {
         Self::start_behind(tools, folder, more, |_, port| port)
     }
 
-    /// The same with listeners that others reach elsewhere: `proxy` gives the port to tell for a node's id and its own port.
+    /// Like [`KafkaCluster::start`], but advertises proxy ports. `proxy` maps a node ID and a listener port
+    /// to the port to advertise.
     ///
     /// # Panics
-    /// As [`KafkaCluster::start`].
+    /// Panics if the nodes do not start.
     pub fn start_behind(
         tools: &'a Tools,
         folder: &Path,
@@ -54,7 +57,9 @@ impl<'a> KafkaCluster<'a> {
             ports.iter().zip(1..).map(|((_, port), id)| format!("{id}@127.0.0.1:{port}")).collect();
         let mut this = Self { tools, folder: folder.to_owned(), ports, nodes: Vec::new() };
         for (index, (port, controller_port)) in own.iter().enumerate() {
-            let (id, data, told) = (index + 1, this.data(index), this.ports[index]);
+            let id = index + 1;
+            let data = this.data(index);
+            let told = this.ports[index];
             let text = format!(
                 "process.roles=broker,controller\nnode.id={id}\nlog.dirs={data}\n\
                  listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}\n\
@@ -80,20 +85,21 @@ impl<'a> KafkaCluster<'a> {
         this
     }
 
-    /// Where clients begin.
+    /// Returns the addresses of all nodes as a value for `bootstrap.servers`.
     pub fn bootstrap(&self) -> String {
         self.ports.iter().map(|(port, _)| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
     }
 
-    /// Where the controllers listen.
+    /// Returns the host and port of each controller.
     pub fn controllers(&self) -> Vec<(String, u16)> {
         self.ports.iter().map(|(_, port)| ("127.0.0.1".to_owned(), *port)).collect()
     }
 
-    /// Writes the file of a broker of this cluster with another id and its own directory, and gives its path.
+    /// Writes the properties file of an additional broker, with its own node ID and log directory, and
+    /// returns the file's path.
     ///
     /// # Panics
-    /// When it cannot be written.
+    /// Panics if the file cannot be written.
     pub fn properties_of(&self, node: i32, port: u16, more: &str) -> PathBuf {
         let servers: Vec<_> =
             self.controllers().iter().map(|(host, port)| format!("{host}:{port}")).collect();
@@ -110,38 +116,40 @@ impl<'a> KafkaCluster<'a> {
         path
     }
 
-    /// The log directory of a node.
+    /// Returns the log directory of a node.
     pub fn data(&self, index: usize) -> PathBuf {
         self.folder.join(format!("node-{index}"))
     }
 
-    /// SIGKILL for the node with this id; returns once the others know, which takes a session.
+    /// Sends SIGKILL to the node with this ID, and waits until the other nodes notice, which takes a session
+    /// timeout.
     ///
     /// # Panics
-    /// When it does not run, or the others do not notice.
+    /// Panics if the node is not running, or if the other nodes do not notice.
     pub fn kill_9(&mut self, id: usize) {
-        let (mut child, _) = self.nodes[id - 1].take().expect("it runs");
+        let (mut child, _) = self.nodes[id - 1].take().expect("the node is running");
         child.kill().expect("kill Kafka");
         child.wait().expect("wait for Kafka");
         self.wait_for_nodes();
     }
 
-    /// Starts a node again, and waits until all are there.
+    /// Restarts a node and waits until all running nodes appear in the metadata.
     ///
     /// # Panics
-    /// When it does not start.
+    /// Panics if the node does not start.
     pub fn restart(&mut self, id: usize) {
         self.nodes[id - 1] = Some(self.spawn(id - 1));
         self.wait_for_nodes();
     }
 
-    /// SIGSTOP or SIGCONT for the node with this id.
+    /// Sends a signal, such as SIGSTOP or SIGCONT, to the node with this ID.
     ///
     /// # Panics
-    /// When it does not run.
+    /// Panics if the node is not running.
     pub fn signal(&self, id: usize, signal: Signal) {
-        let (child, _) = self.nodes[id - 1].as_ref().expect("it runs");
-        let pid = Pid::from_raw(i32::try_from(child.id()).expect("a process id")).expect("not 0");
+        let (child, _) = self.nodes[id - 1].as_ref().expect("the node is running");
+        let pid =
+            Pid::from_raw(i32::try_from(child.id()).expect("a process id")).expect("a process id is not 0");
         kill_process(pid, signal).expect("signal Kafka");
     }
 
@@ -157,7 +165,8 @@ impl<'a> KafkaCluster<'a> {
         (child, stderr)
     }
 
-    /// Until clients are told of the nodes that run, and of no other ones; brokers of ours may be there, too.
+    /// Waits until the metadata lists exactly the running Kafka nodes. Klamm brokers in the metadata are
+    /// ignored.
     fn wait_for_nodes(&self) {
         let running: Vec<usize> = (1..=NODES).filter(|id| self.nodes[id - 1].is_some()).collect();
         let is_up = crate::wait::until_by(Instant::now() + TIMEOUT, || {
@@ -168,7 +177,7 @@ impl<'a> KafkaCluster<'a> {
             known.sort_unstable();
             (known == running).then_some(())
         });
-        assert!(is_up.is_some(), "clients are not told of the nodes {running:?}, and of them alone");
+        assert!(is_up.is_some(), "the metadata does not list exactly the nodes {running:?}");
     }
 }
 
@@ -178,7 +187,7 @@ impl Drop for KafkaCluster<'_> {
             child.kill().ok();
             child.wait().ok();
             if std::thread::panicking() {
-                eprintln!("Kafka said:\n{}", stderr.text());
+                eprintln!("Kafka's stderr:\n{}", stderr.text());
             }
         }
     }

@@ -1,4 +1,5 @@
-//! A way to a port that can be cut: what is sent then is held up without a word, as by a network that is gone.
+//! A TCP proxy that can be blocked. While it is blocked, it silently holds back all data, as a network outage
+//! would.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -6,29 +7,30 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use crate::broker::reserve_port;
 
-/// Whether the links that share it are cut.
+/// Blocks and unblocks all links that share it.
 #[derive(Clone, Default)]
 pub struct Switch(Arc<(Mutex<bool>, Condvar)>);
 
 impl Switch {
-    /// Cuts, or mends.
+    /// Blocks or unblocks the links.
     pub fn set_cut(&self, is_cut: bool) {
-        *self.0.0.lock().expect("nobody panics") = is_cut;
+        *self.0.0.lock().expect("the lock is not poisoned") = is_cut;
         self.0.1.notify_all();
     }
 
     fn wait(&self) {
-        drop(self.0.1.wait_while(self.0.0.lock().expect("nobody panics"), |is_cut| *is_cut));
+        drop(self.0.1.wait_while(self.0.0.lock().expect("the lock is not poisoned"), |is_cut| *is_cut));
     }
 }
 
-/// A port of loopback that leads to `port` unless `switch` is cut, for as long as the process lives.
+/// Starts a proxy and returns its loopback port. It forwards to `port` unless `switch` is blocked, and runs
+/// until the process exits.
 ///
 /// # Panics
-/// When no port can be had.
+/// Panics if no port is available.
 pub fn to(port: u16, switch: Switch) -> u16 {
     let own = reserve_port();
-    let listener = TcpListener::bind(("127.0.0.1", own)).expect("it was free");
+    let listener = TcpListener::bind(("127.0.0.1", own)).expect("the reserved port is free");
     std::thread::spawn(move || {
         for near in listener.incoming().flatten().map(Arc::new) {
             let Ok(far) = TcpStream::connect(("127.0.0.1", port)).map(Arc::new) else { continue };

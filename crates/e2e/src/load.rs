@@ -1,4 +1,5 @@
-//! A steady load over a cluster whose nodes come and go, and the proof that nothing of it is lost, doubled or misplaced.
+//! A steady workload for a cluster whose nodes stop and start, with checks that no record is lost, duplicated
+//! or at the wrong offset.
 
 use crate::{clients, wait};
 use rdkafka::Offset;
@@ -11,26 +12,26 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The topic, of three partitions with three replicas each.
+/// The topic, which has three partitions with three replicas each.
 pub const TOPIC: &str = "shared";
 const LIMIT: Duration = Duration::from_secs(60);
-/// Enough to meet every change, and little for two cores.
+/// High enough that records are in flight during every change, and low enough for two cores.
 const RECORDS_PER_MS: u128 = 1;
-/// Less would be no load.
+/// The minimum number of records for a meaningful workload.
 const RECORDS_MIN: usize = 2_000;
 
-/// Where each record was acknowledged, by its number.
+/// Maps each record's number to the partition and offset at which it was acknowledged.
 pub type Acknowledged = BTreeMap<usize, (i32, i64)>;
 
-/// Creates the topic; each partition's first replica is to lead it.
+/// Creates the topic. The first replica of each partition is its preferred leader.
 ///
 /// # Panics
-/// When it cannot be created.
+/// Panics if the topic cannot be created.
 pub fn create_topic(bootstrap: &str, replicas: [&[i32]; 3]) {
     clients::create_topic_on(bootstrap, TOPIC, &replicas, &[("min.insync.replicas", "2")]);
 }
 
-/// Ends the producer also when the test fails.
+/// Sets a stop flag when dropped, so that the clients also stop if the test fails.
 pub struct Stop<'a>(pub &'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -39,13 +40,14 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Sends numbered records until it is told to stop; gives where each was acknowledged.
+/// Sends numbered records until `stop` is set, and returns where each was acknowledged.
 ///
 /// # Panics
-/// When a record is not acknowledged.
+/// Panics if a record is not acknowledged.
 pub fn produce(bootstrap: &str, stop: &AtomicBool) -> Acknowledged {
     let producer = clients::producer(bootstrap, &[("message.timeout.ms", "120000")]);
-    let (begun, mut sent) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut sent = 0;
     while sent < RECORDS_MIN || !stop.load(Ordering::Relaxed) {
         if sent as u128 > begun.elapsed().as_millis() * RECORDS_PER_MS {
             producer.poll(Duration::from_millis(5));
@@ -67,14 +69,15 @@ pub fn produce(bootstrap: &str, stop: &AtomicBool) -> Acknowledged {
     acked.collect()
 }
 
-/// Runs `work` while a producer writes to the topic and a group of two members consumes it. Afterwards checks that the
-/// log holds exactly what was acknowledged, and that the group has received all of it.
+/// Runs `work` while a producer writes to the topic and a group of two members consumes it. Afterwards,
+/// checks that the log holds exactly the acknowledged records and that the group has received all of them.
 ///
 /// # Panics
 /// Panics if a check fails.
 pub fn during<T>(bootstrap: &str, work: impl FnOnce() -> T) -> T {
     create_topic(bootstrap, [&[1, 2, 3], &[2, 3, 1], &[3, 1, 2]]);
-    let (stop_producer, stop_members) = (AtomicBool::new(false), AtomicBool::new(false));
+    let stop_producer = AtomicBool::new(false);
+    let stop_members = AtomicBool::new(false);
     let received = Mutex::new(BTreeSet::new());
     std::thread::scope(|scope| {
         let _stopping_members = Stop(&stop_members);
@@ -88,7 +91,7 @@ pub fn during<T>(bootstrap: &str, work: impl FnOnce() -> T) -> T {
         let acked = producing.join().expect("the producer");
         check(bootstrap, &acked);
         let expected: BTreeSet<_> = acked.into_iter().collect();
-        let has_all = || (*received.lock().expect("no member panics") == expected).then_some(());
+        let has_all = || (*received.lock().expect("the lock is not poisoned") == expected).then_some(());
         assert!(wait::until_by(Instant::now() + LIMIT, has_all).is_some(), "the group missed records");
         eprintln!("{} records were acknowledged, kept and consumed", expected.len());
         result
@@ -111,7 +114,7 @@ fn consume_in_group(bootstrap: &str, received: &Mutex<BTreeSet<(usize, (i32, i64
     while !stop.load(Ordering::Relaxed) {
         if let Some(Ok(message)) = consumer.poll(Duration::from_millis(50)) {
             let record = (number_of(&message), (message.partition(), message.offset()));
-            received.lock().expect("no member panics").insert(record);
+            received.lock().expect("the lock is not poisoned").insert(record);
         }
     }
 }
@@ -123,18 +126,18 @@ fn number_of(message: &impl Message) -> usize {
 /// Waits until every replica is in sync.
 ///
 /// # Panics
-/// When that takes too long; `what` was done before.
+/// Panics on timeout. The message includes `step`, which describes the preceding action.
 pub fn wait_for_all_in_sync(bootstrap: &str, what: &str) {
     let all = wait::until_by(Instant::now() + LIMIT, || {
         (clients::in_sync(bootstrap, TOPIC) == [3, 3, 3]).then_some(())
     });
-    assert!(all.is_some(), "{what}: in sync are {:?}", clients::in_sync(bootstrap, TOPIC));
+    assert!(all.is_some(), "{what}: the ISR sizes are {:?}", clients::in_sync(bootstrap, TOPIC));
 }
 
-/// The bytes of a partition's segments, without what is filled with zeros beforehand.
+/// Returns the contents of a partition's segments, without the preallocated zeros at their ends.
 ///
 /// # Panics
-/// When they cannot be read.
+/// Panics if the segments cannot be read.
 pub fn log_of(data: &Path, partition: i32) -> Vec<u8> {
     let folder = data.join(format!("{TOPIC}-{partition}"));
     let mut segments: Vec<_> = std::fs::read_dir(&folder)
@@ -152,17 +155,17 @@ pub fn log_of(data: &Path, partition: i32) -> Vec<u8> {
     bytes
 }
 
-/// Reads everything, and compares it with what was acknowledged.
+/// Reads the entire topic and compares it with the acknowledgements.
 ///
 /// # Panics
-/// When a record is lost, there twice, or elsewhere than was said.
+/// Panics if a record is lost, duplicated, or not at its acknowledged offset.
 pub fn check(bootstrap: &str, acked: &Acknowledged) {
     let mut read = Acknowledged::new();
     for partition in 0..3 {
         for message in clients::read_partition(bootstrap, TOPIC, partition, Offset::Beginning) {
             let number = number_of(&message);
             let earlier = read.insert(number, (partition, message.offset()));
-            assert_eq!(earlier, None, "record {number} is there twice");
+            assert_eq!(earlier, None, "record {number} is duplicated");
         }
     }
     assert_eq!(&read, acked);

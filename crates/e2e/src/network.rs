@@ -1,7 +1,8 @@
-//! Machines in network namespaces, joined by a bridge, whose links nftables can cut.
+//! Simulated machines in network namespaces, connected by a bridge. nftables rules can block the traffic
+//! between them.
 //!
-//! The test itself runs in a namespace that holds the bridge, and always reaches every machine. All of it lives in a user
-//! namespace, so it needs no privileges and no packet can leave it.
+//! The test runs in the namespace that holds the bridge, and can always reach every machine. Everything is
+//! inside a user namespace, so the test needs no privileges and no packet can leave it.
 
 use std::ffi::OsString;
 use std::process::{Child, Command, Stdio};
@@ -13,22 +14,23 @@ use crate::server::Product;
 use crate::wait::DEADLINE;
 use crate::{binary, skip};
 
-/// Set for the copy of a test that runs inside the namespaces.
+/// The environment variable that marks the run of a test inside the namespaces.
 const INSIDE: &str = "KLAMM_INSIDE_NETWORK";
 const SUBNET: &str = "10.77.0";
 /// Debian keeps `ip` and `nft` outside an ordinary user's `PATH`.
 const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What is dropped between two machines.
+/// The traffic to drop between two machines.
 #[derive(Clone, Copy, Debug)]
 pub enum Cut {
-    /// Every packet from the first to the second.
+    /// Every packet from the first machine to the second.
     Packets(usize, usize),
-    /// The connections that the first opens to the second. Those in the other direction keep working.
+    /// The connections that the first machine opens to the second. Connections in the other direction keep
+    /// working.
     Connections(usize, usize),
 }
 
-/// The machines, numbered from 0. Their namespaces end with this.
+/// A network of machines, indexed from 0. Dropping it destroys their namespaces.
 pub struct Network {
     /// A process for each machine that keeps its namespace alive.
     holders: Vec<Child>,
@@ -93,7 +95,7 @@ impl Network {
         network
     }
 
-    /// A Klamm node on each machine.
+    /// Returns the specification of a Klamm node for each machine.
     pub fn machines(&self) -> Vec<Machine<'static>> {
         let machine = |(index, holder): (usize, &Child)| {
             let enter = ["nsenter", "--net", "--target", &holder.id().to_string()].map(OsString::from);
@@ -107,7 +109,7 @@ impl Network {
     pub fn cut(&self, cut: Cut) {
         let (from, to, filter) = match cut {
             Cut::Packets(from, to) => (from, to, ""),
-            // Listeners have reserved ports, which lie below the ephemeral ones.
+            // Listeners use reserved ports, which are below the ephemeral range.
             Cut::Connections(from, to) => (from, to, "tcp dport < 32768"),
         };
         run(
@@ -116,7 +118,7 @@ impl Network {
         );
     }
 
-    /// Ends all cuts.
+    /// Removes all blocks.
     pub fn heal(&self) {
         self.holders.iter().for_each(|holder| run(Some(holder.id()), "nft flush chain ip cuts input"));
     }

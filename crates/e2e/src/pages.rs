@@ -1,11 +1,12 @@
-//! Commands of the documentation, so that tests run what people copy.
+//! Extracts commands from the documentation, so that tests run exactly what users copy.
 
 use crate::binary::workspace_root;
 
-/// The lines in the fenced `sh` blocks of a page, such as `docs/quick-start.md`, that hold `part`.
+/// Returns the lines that contain `pattern` in the fenced `sh` blocks of a page such as
+/// `docs/quick-start.md`.
 ///
 /// # Panics
-/// When the page cannot be read.
+/// Panics if the page cannot be read.
 pub fn commands_of(page: &str, part: &str) -> Vec<String> {
     let text = std::fs::read_to_string(workspace_root().join(page)).expect("read the page");
     let mut commands = Vec::new();

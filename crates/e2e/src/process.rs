@@ -1,4 +1,5 @@
-//! Child processes: their output line by line while they run, and a deadline for those that should end.
+//! Helpers for child processes: capturing output line by line while they run, and running them to completion
+//! with a timeout.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -6,7 +7,8 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Lines that a process has written so far; a thread of its own reads them, so that the process never blocks.
+/// The lines that a process has written so far. A dedicated thread reads them, so that the process never
+/// blocks on a full pipe.
 #[derive(Clone, Default)]
 pub struct Lines {
     state: Arc<(Mutex<LineState>, Condvar)>,
@@ -19,7 +21,7 @@ struct LineState {
 }
 
 impl Lines {
-    /// Begins to read `from` until its end.
+    /// Starts a thread that reads `from` to its end.
     pub fn read(from: impl Read + Send + 'static) -> Self {
         let lines = Self::default();
         let state = lines.state.clone();
@@ -35,7 +37,8 @@ impl Lines {
         lines
     }
 
-    /// Waits for a line of which `pick` makes something; `None` when the output ended or the deadline passed first.
+    /// Waits for a line for which `pick` returns `Some`. Returns `None` if the output ends or the deadline
+    /// passes first.
     pub fn wait_for<T>(&self, deadline: Instant, pick: impl Fn(&str) -> Option<T>) -> Option<T> {
         let (mutex, changed) = &*self.state;
         let mut state = mutex.lock().expect("lines");
@@ -53,41 +56,41 @@ impl Lines {
         }
     }
 
-    /// Everything so far, as one text.
+    /// Returns all lines so far as one string.
     pub fn text(&self) -> String {
         self.state.0.lock().expect("lines").lines.join("\n")
     }
 }
 
-/// What a finished process left.
+/// The exit status and output of a finished process.
 #[derive(Debug)]
 pub struct Finished {
-    /// How it ended.
+    /// The exit status.
     pub status: ExitStatus,
-    /// All of its standard output.
+    /// The entire standard output.
     pub stdout: String,
-    /// All of its standard error.
+    /// The entire standard error.
     pub stderr: String,
 }
 
 impl Finished {
-    /// The standard output of a process that must have succeeded.
+    /// Asserts that the process succeeded and returns its standard output.
     ///
     /// # Panics
-    /// When it failed, with all it said.
+    /// Panics with the process's output if it failed.
     pub fn success(self) -> String {
         assert!(self.status.success(), "{}\nstdout:\n{}\nstderr:\n{}", self.status, self.stdout, self.stderr);
         self.stdout
     }
 }
 
-/// Runs `command` to its end, feeding it `stdin`.
+/// Runs `command` to completion with `stdin` as its standard input.
 ///
 /// # Panics
-/// When it does not start or does not end within `limit`; it is killed first.
+/// Panics if the process does not start. If it does not exit within `timeout`, kills it and panics.
 pub fn run(command: &mut Command, stdin: &[u8], limit: Duration) -> Finished {
     let deadline = Instant::now() + limit;
-    // Cargo names the librdkafka that it has built there, and kcat would take that for its own.
+    // Cargo adds its own build of librdkafka to this path, and kcat would load that instead of the system's.
     command.env_remove("LD_LIBRARY_PATH");
     let mut child = command
         .stdin(Stdio::piped())
@@ -104,16 +107,17 @@ pub fn run(command: &mut Command, stdin: &[u8], limit: Duration) -> Finished {
         child.wait().ok();
     }
     feeder.join().expect("feeder");
-    let (stdout, stderr) = (stdout.join().expect("reader"), stderr.join().expect("reader"));
+    let stdout = stdout.join().expect("reader");
+    let stderr = stderr.join().expect("reader");
     let Some(status) = status else {
-        panic!("{command:?} did not end within {limit:?}\nstdout:\n{stdout}\nstderr:\n{stderr}")
+        panic!("{command:?} did not exit within {limit:?}\nstdout:\n{stdout}\nstderr:\n{stderr}")
     };
     Finished { status, stdout, stderr }
 }
 
 fn feed(child: &mut Child, bytes: Vec<u8>) -> JoinHandle<()> {
     let mut stdin = child.stdin.take().expect("piped");
-    // A process that does not read its input closes the pipe: no concern of ours.
+    // Ignore write errors, because a process may close the pipe without reading its input.
     std::thread::spawn(move || drop(stdin.write_all(&bytes)))
 }
 

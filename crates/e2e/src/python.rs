@@ -1,4 +1,4 @@
-//! Clients in Python, each fetched once into an environment of its own.
+//! Python clients, each installed once into its own virtual environment.
 
 use crate::process::run;
 use crate::{cache, skip};
@@ -6,22 +6,23 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-/// The release of kafka-python that is used.
+/// The kafka-python release that the tests use.
 const KAFKA_PYTHON: &str = "kafka-python==3.0.12";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A Python with kafka-python, or `None` after noting that the test `name` is skipped for want of Python.
+/// Returns the path of a Python interpreter with kafka-python installed. If Python is missing, reports the
+/// test `name` as skipped and returns `None`.
 ///
 /// # Panics
-/// When the package cannot be fetched, and with `CI=true` when Python is missing.
+/// Panics if the package cannot be installed, or if Python is missing and `CI=true` is set.
 pub fn need(name: &str) -> Option<PathBuf> {
     need_with(name, &[KAFKA_PYTHON])
 }
 
-/// The same with other packages.
+/// Like [`require`], but installs `packages` instead of kafka-python.
 ///
 /// # Panics
-/// As [`need`].
+/// Panics under the same conditions as [`require`].
 pub fn need_with(name: &str, packages: &[&str]) -> Option<PathBuf> {
     let python = skip::need(name, "python3")?;
     let home = cache::folder().join(packages.join("-").replace("==", "-").replace(['[', ']', ','], "-"));

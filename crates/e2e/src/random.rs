@@ -1,23 +1,23 @@
-//! Drawn choices that repeat: one seed, one sequence.
+//! Reproducible random numbers. The same seed always gives the same sequence.
 
 use std::ops::RangeInclusive;
 
-/// SplitMix64.
+/// A SplitMix64 random number generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// The sequence of `seed`.
+    /// Creates a generator from `seed`.
     pub fn of(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A sequence of its own for the part `number` of what is drawn: threads do not share one.
+    /// Derives an independent generator for stream `number`, so that threads do not have to share one.
     pub fn part(&self, number: u64) -> Self {
         Self(Self(self.0 ^ number.wrapping_mul(0xd6e8_feb8_6659_fd93)).draw())
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -26,21 +26,21 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number of `range`, which must not be empty.
+    /// Returns a number in `range`, which must not be empty.
     pub fn between(&mut self, range: RangeInclusive<u64>) -> u64 {
         range.start() + self.draw() % (range.end() - range.start() + 1)
     }
 
-    /// True in `percent` of a hundred cases.
+    /// Returns `true` with a probability of `percent` percent.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.draw() % 100 < percent
     }
 }
 
-/// A count or seed that a command may set in its environment.
+/// Reads a count or seed from the environment variable `name`, or returns `default` if it is not set.
 ///
 /// # Panics
-/// When it is set and not a number.
+/// Panics if the variable is set but is not a number.
 pub fn number_from_environment(name: &str, default: u64) -> u64 {
     std::env::var(name)
         .map_or(default, |value| value.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_sequence_and_parts_differ() {
+    fn a_seed_determines_the_sequence_and_forks_differ() {
         let draws = |mut random: Random| [random.draw(), random.draw(), random.draw()];
         assert_eq!(draws(Random::of(7)), draws(Random::of(7)));
         assert_ne!(draws(Random::of(7)), draws(Random::of(8)));

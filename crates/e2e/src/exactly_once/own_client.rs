@@ -1,10 +1,11 @@
-//! Generators and copiers on `klamm-client`, in librdkafka's place; librdkafka still reads, and the same check judges.
+//! Generators and copiers that use `klamm-client` instead of librdkafka. The results are still read with
+//! librdkafka and verified by the same check.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use klamm_client::blocking::Wait;
-use klamm_client::{Bootstrap, CommitError, Consumer, Error, Record, TopicPartition, TransactionalProducer};
+use klamm_client::{Bootstrap, CommitError, Consumer, Error, Record, TransactionalProducer};
 
 use super::client::Settings;
 use super::copier::Copier;
@@ -13,7 +14,7 @@ use super::history::{Outcome, Place, Transaction, TransactionId, Write};
 use super::journal::Journal;
 use crate::random::Random;
 
-/// One transactional id, through all its producers.
+/// A client for one transactional ID, which outlives the producers that use the ID.
 pub struct OwnClient<'a> {
     to: Bootstrap,
     journal: &'a Journal,
@@ -24,7 +25,7 @@ pub struct OwnClient<'a> {
 }
 
 impl<'a> OwnClient<'a> {
-    /// Impatient and with small batches, so that faults meet retries.
+    /// Creates a client with short timeouts and small batches, so that faults cause retries.
     pub fn new(settings: &Settings, journal: &'a Journal, id: &'a str, random: Random) -> Self {
         let short = [
             ("transaction.timeout.ms", settings.transaction_timeout_ms),
@@ -41,7 +42,7 @@ impl<'a> OwnClient<'a> {
         Self { to, journal, id, random, producer: None, count: 0 }
     }
 
-    /// Until the faults are over.
+    /// Generates records until fault injection ends.
     pub fn generate(mut self, generator: &Generator) {
         let mut values = generator.first_value + 1..;
         while !self.journal.are_faults_over() {
@@ -50,26 +51,26 @@ impl<'a> OwnClient<'a> {
         }
     }
 
-    /// Until the last input is copied.
+    /// Copies records until the last input record has been copied.
     pub fn copy(mut self, copier: &Copier, last_input: &OnceLock<Option<i64>>) {
         let builder =
             || Consumer::builder(&self.to).group(self.id).from_beginning().set("max.poll.records", 15);
         let mut consumer = self.patiently(|| {
             builder().set("enable.auto.commit", false).set("isolation.level", "read_committed").connect()
         });
-        let (input, moment) =
-            (TopicPartition::new(&copier.input.topic, copier.input.partition), Duration::from_millis(50));
-        consumer.assign([input.clone()]).expect("a topic's name");
+        let input = klamm_client::TopicPartition::new(&copier.input.topic, copier.input.partition);
+        let moment = Duration::from_millis(50);
+        consumer.assign([input.clone()]).expect("the topic name is valid");
         loop {
             self.journal.check_time(self.id, &(self.count, consumer.lag(), last_input.get()));
             if let Some(polled) = consumer.poll().wait_for(moment) {
-                let records = polled.expect("no fault is for good").unwrap_or_default();
+                let records = polled.expect("the consumer recovers from every fault").unwrap_or_default();
                 let values =
                     records.iter().map(|it| it.decode::<&str>().ok()?.split(' ').next()?.parse().ok());
                 self.transact(
                     Some(&consumer),
                     &copier.outputs,
-                    values.collect::<Option<_>>().expect("records of a generator"),
+                    values.collect::<Option<_>>().expect("the records were written by a generator"),
                 );
             } else if let (Some(last), Some(Ok(next))) =
                 (last_input.get(), consumer.position(&input).wait_for(moment))
@@ -82,7 +83,7 @@ impl<'a> OwnClient<'a> {
 
     fn patiently<T, F: Future<Output = Result<T, Error>>>(&self, make: impl Fn() -> F) -> T {
         let attempt = || make().wait().inspect_err(|error| self.journal.check_time(self.id, error)).ok();
-        crate::wait::until_by(self.journal.deadline(), attempt).expect("a client")
+        crate::wait::until_by(self.journal.deadline(), attempt).expect("connect before the round's deadline")
     }
 
     fn successor(&self) -> TransactionalProducer {
@@ -90,8 +91,8 @@ impl<'a> OwnClient<'a> {
     }
 
     fn transact(&mut self, consumer: Option<&Consumer>, places: &[Place], values: Vec<u64>) {
-        let (mut producer, began) =
-            (self.producer.take().unwrap_or_else(|| self.successor()), self.journal.moment());
+        let mut producer = self.producer.take().unwrap_or_else(|| self.successor());
+        let began = self.journal.moment();
         let Ok(transaction) = (if let Some(consumer) = consumer {
             producer.begin_with(consumer).wait()
         } else {
@@ -99,7 +100,8 @@ impl<'a> OwnClient<'a> {
         }) else {
             return self.producer = Some(self.successor());
         };
-        let (fate, mut sent) = (self.random.between(0..=99), Vec::new());
+        let fate = self.random.between(0..=99);
+        let mut sent = Vec::new();
         for value in values {
             let place = places[self.random.between(0..=places.len() as u64 - 1) as usize].clone();
             let record = Record::to(&place.topic)
@@ -128,10 +130,8 @@ impl<'a> OwnClient<'a> {
                 offset: delivery.and_then(|it| it.wait().ok()).map(|it| it.offset),
             })
             .collect();
-        let (ended, remarks) = (
-            if outcome == Outcome::Unknown { u64::MAX } else { self.journal.moment() },
-            error.iter().map(Error::to_string).collect(),
-        );
+        let ended = if outcome == Outcome::Unknown { u64::MAX } else { self.journal.moment() };
+        let remarks = error.iter().map(Error::to_string).collect();
         self.journal.note(
             TransactionId { client: self.id.to_owned(), number: self.count },
             Transaction { outcome, is_fenced, began, ended, writes, remarks },
@@ -140,7 +140,8 @@ impl<'a> OwnClient<'a> {
     }
 }
 
-/// With the error that ends the producer.
+/// Commits the transaction and returns its outcome, together with the error if that makes the producer
+/// unusable.
 fn commit(transaction: klamm_client::Transaction<'_>, is_fenced: bool) -> (Outcome, Option<Error>) {
     let verdict = match transaction.commit().wait() {
         Err(CommitError::Undecided(undecided)) => undecided.retry().wait(),

@@ -1,4 +1,4 @@
-//! Reads what is in partitions: at the end, and all along.
+//! Reads partitions, both during a round and at its end.
 
 use super::history::{Place, Reads, Record, TransactionId};
 use super::journal::Journal;
@@ -9,12 +9,13 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long the last stable offset may stay behind the end once nobody writes: longer than any transaction's timeout.
+/// How long the last stable offset may stay below the high watermark after all writes have stopped. This is
+/// longer than any transaction timeout.
 const STABLE_WITHIN: Duration = Duration::from_secs(45);
-/// One answer; what takes longer is asked for again.
+/// The timeout for one request. A request that times out is retried.
 const CALL: Duration = Duration::from_secs(3);
 
-/// The payload of a record: its value, and its transaction or `-`.
+/// Returns a record's payload: the value, followed by the transaction ID or `-`.
 pub fn payload(value: u64, transaction: Option<&TransactionId>) -> String {
     match transaction {
         Some(id) => format!("{value} {id}"),
@@ -22,7 +23,7 @@ pub fn payload(value: u64, transaction: Option<&TransactionId>) -> String {
     }
 }
 
-/// What [`payload`] made; what nobody here made has the value `u64::MAX`.
+/// Parses a payload that [`payload`] created. Any other payload gets the value `u64::MAX`.
 fn record(offset: i64, payload: &[u8]) -> Record {
     let parsed = std::str::from_utf8(payload).ok().and_then(|text| {
         let (value, label) = text.split_once(' ')?;
@@ -38,7 +39,7 @@ fn record(offset: i64, payload: &[u8]) -> Record {
     parsed.unwrap_or(Record { offset, value: u64::MAX, transaction: None })
 }
 
-/// Reads all of `places` by read_committed until the faults are over.
+/// Reads all `partitions` with `read_committed` until fault injection ends.
 pub fn read_live(bootstrap: &str, journal: &Journal, places: &[Place]) -> BTreeMap<Place, Vec<Record>> {
     let consumer = consumer(bootstrap, "read_committed");
     let mut list = TopicPartitionList::new();
@@ -48,7 +49,7 @@ pub fn read_live(bootstrap: &str, journal: &Journal, places: &[Place]) -> BTreeM
     consumer.assign(&list).expect("assign");
     let mut seen: BTreeMap<Place, Vec<Record>> = BTreeMap::new();
     while !journal.are_faults_over() {
-        // The end of a partition, or a broker that is away, is no record.
+        // Ignore errors, which mean the end of a partition or an unavailable broker.
         if let Some(Ok(message)) = consumer.poll(Duration::from_millis(50)) {
             let place = Place { topic: message.topic().to_owned(), partition: message.partition() };
             let record = record(message.offset(), message.payload().unwrap_or_default());
@@ -58,16 +59,18 @@ pub fn read_live(bootstrap: &str, journal: &Journal, places: &[Place]) -> BTreeM
     seen
 }
 
-/// Waits until nothing is open in `place`, or should not be any more, and reads all of it both ways.
+/// Waits until the partition has no open transactions, or until they should all have timed out. Then reads
+/// the entire partition at both isolation levels.
 ///
 /// # Panics
-/// When the partition cannot be read.
+/// Panics if the partition cannot be read.
 pub fn read_at_end(bootstrap: &str, place: &Place) -> Reads {
-    let (committed, raw) = (consumer(bootstrap, "read_committed"), consumer(bootstrap, "read_uncommitted"));
+    let committed = consumer(bootstrap, "read_committed");
+    let raw = consumer(bootstrap, "read_uncommitted");
     let ends = || Some((end(&committed, place)?, end(&raw, place)?));
     let deadline = Instant::now() + STABLE_WITHIN;
     let stable = crate::wait::until_by(deadline, || ends().filter(|(stable, end)| stable == end));
-    let (last_stable_offset, end) = stable.or_else(ends).expect("the partition's offsets");
+    let (last_stable_offset, end) = stable.or_else(ends).expect("fetch the partition's end offsets");
     Reads {
         committed: read(&committed, place),
         raw: read(&raw, place),
@@ -77,7 +80,7 @@ pub fn read_at_end(bootstrap: &str, place: &Place) -> Reads {
     }
 }
 
-/// The offset behind the last record by the consumer's isolation level.
+/// Returns the end offset at the consumer's isolation level.
 fn end(consumer: &BaseConsumer, place: &Place) -> Option<i64> {
     consumer.fetch_watermarks(&place.topic, place.partition, CALL).ok().map(|(_, end)| end)
 }
@@ -100,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_says_who_wrote_it() {
+    fn a_payload_round_trips_its_value_and_transaction_id() {
         let id = TransactionId { client: "a-b/c".to_owned(), number: 7 };
         for transaction in [None, Some(id)] {
             let text = payload(5, transaction.as_ref());

@@ -1,6 +1,6 @@
-//! One round: topics of its own, all clients, the faults, and the history of it.
+//! Runs one round with its own topics, clients and faults, and collects its history.
 //!
-//! Clients share at most one partition with each other (see `order`).
+//! Any two clients share at most one partition (see `order`).
 
 use super::client::Settings;
 use super::copier::{Copier, committed_offset};
@@ -15,38 +15,39 @@ use crate::java::Tools;
 use crate::random::Random;
 use std::sync::OnceLock;
 
-/// Generators; each has an input partition of its own, and they share one more.
+/// The number of generators. Each has its own input partition, and they all share one more.
 const GENERATORS: i32 = 2;
-/// One for each input partition.
+/// The number of copiers: one for each input partition.
 const COPIERS: i32 = GENERATORS + 1;
 
-/// What a round is made of.
+/// The configuration of a round.
 pub struct Round<'a> {
-    /// Names its topics and clients.
+    /// The prefix of the round's topic names and client IDs.
     pub name: String,
-    /// All that is drawn.
+    /// The source of all random choices.
     pub random: Random,
-    /// Kafka's own copier takes part.
+    /// If this is set, Kafka's own copier also runs.
     pub java: Option<&'a Tools>,
-    /// `klamm-client` writes and copies in librdkafka's place.
+    /// Whether to produce and copy with `klamm-client` instead of librdkafka.
     pub is_own_client: bool,
 }
 
 impl Round<'_> {
-    /// Runs it on brokers that are started, for as long as `disturb` takes.
+    /// Runs the round against running brokers. The clients keep writing for as long as `inject_faults` runs.
     ///
     /// # Panics
-    /// When anything hangs, or the broker does not come back.
+    /// Panics if anything hangs, or if the broker does not recover.
     pub fn run(&self, bootstrap: String, disturb: impl FnOnce(&Journal)) -> History {
         let settings = Settings { bootstrap, transaction_timeout_ms: 6_000 };
-        let (input, output) = (format!("{}-in", self.name), format!("{}-out", self.name));
+        let input = format!("{}-in", self.name);
+        let output = format!("{}-out", self.name);
         clients::create_topic(&settings.bootstrap, &input, GENERATORS + 1, &[]);
         clients::create_topic(&settings.bootstrap, &output, COPIERS + 1, &[]);
         let at = |topic: &str, partition| Place { topic: topic.to_owned(), partition };
         let generators: Vec<_> = (0..GENERATORS)
             .map(|number| Generator {
                 id: format!("{}-generator-{number}", self.name),
-                first_value: u64::try_from(number).expect("few") << 32,
+                first_value: u64::try_from(number).expect("the number is not negative") << 32,
                 places: vec![at(&input, number), at(&input, GENERATORS)],
             })
             .collect();
@@ -65,7 +66,8 @@ impl Round<'_> {
         let last_inputs: Vec<OnceLock<Option<i64>>> = copiers.iter().map(|_| OnceLock::new()).collect();
         let mut history = History::default();
         std::thread::scope(|scope| {
-            let (journal, settings) = (&journal, &settings);
+            let journal = &journal;
+            let settings = &settings;
             let _guard = FailOnPanic(journal);
             let java = java.as_ref().map(|java| scope.spawn(move || java.run(journal)));
             let random = |number: usize| self.random.part(number as u64);
@@ -93,7 +95,9 @@ impl Round<'_> {
             writing.into_iter().for_each(|thread| thread.join().expect("a generator"));
             for (place, last_input) in inputs.iter().zip(&last_inputs) {
                 let reads = reader::read_at_end(&settings.bootstrap, place);
-                last_input.set(reads.committed.last().map(|record| record.offset)).expect("once");
+                last_input
+                    .set(reads.committed.last().map(|record| record.offset))
+                    .expect("the last input is set only once");
                 history.partitions.insert(place.clone(), reads);
             }
             for (place, records) in live.join().expect("a reader") {
@@ -110,7 +114,8 @@ impl Round<'_> {
         }
         for Copier { id, input, outputs } in &copiers {
             let group = clients::consumer(&settings.bootstrap, &[("group.id", id)]);
-            let committed_offset = committed_offset(&group, input).expect("the group's offset");
+            let committed_offset =
+                committed_offset(&group, input).expect("fetch the group's committed offset");
             history.copies.push(Copy { input: input.clone(), outputs: outputs.to_vec(), committed_offset });
         }
         if let Some(java) = java {
@@ -121,7 +126,7 @@ impl Round<'_> {
     }
 }
 
-/// Lets clients come to an end when the round itself fails.
+/// Fails the journal if the round's main thread panics, so that the clients stop.
 struct FailOnPanic<'a>(&'a Journal);
 
 impl Drop for FailOnPanic<'_> {

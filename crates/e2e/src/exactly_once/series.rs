@@ -1,4 +1,4 @@
-//! Rounds one after the other on one data directory, and what is said of each.
+//! Runs rounds in sequence on one data directory and prints a summary of each.
 
 use super::check::{Anomaly, check};
 use super::faults::{self, Kinds, NodeFault};
@@ -14,54 +14,57 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Instant;
 
-/// Produce, Fetch, OffsetFetch, FindCoordinator, InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn and
-/// TxnOffsetCommit: all that a transaction is made of.
+/// The API keys whose connections are dropped, which cover every request of a transaction: Produce, Fetch,
+/// OffsetFetch, FindCoordinator, InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn and
+/// TxnOffsetCommit.
 const CUT: &[i16] = &[0, 1, 9, 10, 22, 24, 25, 26, 28];
 
-/// Transactions that nobody ends are looked for often, so that their timeouts fall into the round.
+/// Broker settings that check for timed-out transactions often, so that abandoned transactions are aborted
+/// within the round.
 pub const SETTINGS: &[(&str, &str)] =
     &[("transaction.abort.timed.out.transaction.cleanup.interval.ms", "200")];
 
-/// What to run.
+/// The configuration of a series of rounds.
 #[derive(Clone, Debug)]
 pub struct Series<'a> {
-    /// Whose broker.
+    /// The broker implementation to test.
     pub product: Product<'a>,
-    /// Each round has a seed of its own, drawn from this one and its number.
+    /// The seed from which each round derives its own, using its round number.
     pub seed: u64,
-    /// Their numbers; the durability changes with every round.
+    /// The round numbers. On a single broker, the durability setting alternates between rounds.
     pub rounds: Range<u64>,
-    /// In each round.
+    /// The number of faults in each round.
     pub faults: usize,
-    /// Which.
+    /// The kinds of fault to inject.
     pub kinds: Kinds,
-    /// Cuts clients' connections all the while.
+    /// Whether to also drop client connections throughout.
     pub cuts: bool,
-    /// Kafka's own copier takes part.
+    /// If this is set, Kafka's own copier also runs.
     pub java: Option<&'a Tools>,
-    /// `klamm-client` writes and copies in librdkafka's place.
+    /// Whether to produce and copy with `klamm-client` instead of librdkafka.
     pub is_own_client: bool,
 }
 
 /// A round with anomalies.
 #[derive(Debug)]
 pub struct Failure {
-    /// Its number.
+    /// The round number.
     pub round: u64,
-    /// What is wrong.
+    /// The anomalies that the check found.
     pub anomalies: Vec<Anomaly>,
-    /// The evidence.
+    /// The history of the round.
     pub history: History,
 }
 
 impl Series<'_> {
-    /// Runs all rounds with the data in `folder`, printing a line for each; ends with the first that has anomalies.
+    /// Runs all rounds with the data in `folder` and prints a summary of each. Stops at the first round that
+    /// has anomalies.
     ///
     /// # Errors
-    /// That round.
+    /// Returns the first round that has anomalies.
     ///
     /// # Panics
-    /// When a round hangs, or the broker does not come back.
+    /// Panics if a round hangs, or if the broker does not recover.
     pub fn run(&self, folder: &Path) -> Result<(), Box<Failure>> {
         let proxy_port = self.cuts.then(reserve_port);
         let mut server = Server::new(self.product, folder, proxy_port, SETTINGS);
@@ -76,19 +79,21 @@ impl Series<'_> {
             let faults = faults::plan(self.faults, self.kinds, &mut random);
             eprintln!("round {number} of seed {}, {durability}: {faults:?}", self.seed);
             self.judge(number, random, server.bootstrap(), &faults, |fault| fault.strike(&mut server))?;
-            proxy.iter().for_each(|proxy| eprintln!("  cuts so far {:?}", proxy.cuts()));
+            proxy.iter().for_each(|proxy| eprintln!("  connections dropped so far: {:?}", proxy.cuts()));
         }
         Ok(())
     }
 
-    /// The same on a cluster: three nodes of this make, and `brokers` beside them. Its nodes are also stopped cleanly, and
-    /// what is cut are the links to them; the durability is the default.
+    /// Like [`Series::run`], but on a cluster of three nodes of `product` plus the additional `brokers`.
+    ///
+    /// The faults also include graceful shutdowns, and `network_faults` blocks the links to a node. The
+    /// durability setting stays at its default.
     ///
     /// # Errors
-    /// The first round that has anomalies.
+    /// Returns the first round that has anomalies.
     ///
     /// # Panics
-    /// When a round hangs, or a node does not come back in sync.
+    /// Panics if a round hangs, or if a node does not rejoin the ISR.
     pub fn run_on_cluster(&self, folder: &Path, brokers: &[Product<'_>]) -> Result<(), Box<Failure>> {
         let mut cluster =
             Cluster::start(&[&[self.product; 3], brokers].concat(), folder, self.cuts, SETTINGS);
@@ -101,8 +106,8 @@ impl Series<'_> {
         Ok(())
     }
 
-    /// Runs one round on brokers that the caller manages. `suffer` applies each step of `plan` once so many more
-    /// transactions have ended.
+    /// Runs one round on brokers that the caller manages. `inject` applies each step of `plan` after the
+    /// step's number of additional transactions have ended.
     ///
     /// # Errors
     /// Returns the round if it has anomalies.
