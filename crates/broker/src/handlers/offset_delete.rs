@@ -1,4 +1,4 @@
-//! OffsetDelete, version 0 (KIP-496): committed offsets that a group does not need any more.
+//! OffsetDelete, version 0 (KIP-496): deletes committed offsets that a group no longer needs.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,7 +24,7 @@ pub(super) async fn handle<H: Host>(
     let mut response = answer
         .unwrap_or_else(|error| OffsetDeleteResponse { error_code: error.code(), ..Default::default() });
     if response.error_code == ErrorCode::None.code() {
-        // A request may name millions.
+        // A request may name millions of topics, so they are indexed instead of searched.
         let places = response.topics.iter().enumerate().map(|(place, topic)| (topic.name.clone(), place));
         let mut places: BTreeMap<_, _> = places.collect_ordered();
         for topic in unknown {
@@ -42,7 +42,7 @@ pub(super) async fn handle<H: Host>(
     response
 }
 
-/// Takes out what is not there: a partition of which nobody could mean any offsets.
+/// Removes unknown topics and partitions from the request and returns their error results.
 fn take_unknown(image: &MetadataImage, request: &mut OffsetDeleteRequest) -> Vec<OffsetDeleteResponseTopic> {
     let mut unknown = Vec::new();
     for topic in &mut request.topics {

@@ -1,14 +1,18 @@
 //! OffsetFetch, versions 1 to 10.
 //!
-//! - 2: all offsets of a group; an error for all of it. 5: leader epochs. 7: only stable offsets
-//!   (KIP-447). 8: several groups. 9: member and epoch (KIP-848). 10: topic ids.
+//! - Version 2 can fetch all offsets of a group, and adds a group-level error code.
+//! - Version 5 adds leader epochs.
+//! - Version 7 can require stable offsets (KIP-447).
+//! - Version 8 accepts several groups.
+//! - Version 9 adds the member id and epoch (KIP-848).
+//! - Version 10 uses topic ids.
 //!
 //! | error | when |
 //! |---|---|
-//! | UNSTABLE_OFFSET_COMMIT | an open transaction may replace it, and only stable offsets are wanted |
-//! | UNKNOWN_TOPIC_ID | no such topic |
-//! | UNKNOWN_MEMBER_ID, STALE_MEMBER_EPOCH | what a consumer group says of the member |
-//! | NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS | not here, or not yet; for stable offsets also if another broker may have taken over |
+//! | UNSTABLE_OFFSET_COMMIT | stable offsets are required, and an open transaction may replace the offset |
+//! | UNKNOWN_TOPIC_ID | the topic does not exist |
+//! | UNKNOWN_MEMBER_ID, STALE_MEMBER_EPOCH | the consumer group rejects the member |
+//! | NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS | this broker is not the coordinator, or is still loading; for stable offsets, also if another broker may have taken over |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,11 +32,11 @@ use super::context::Context;
 use crate::broker::Broker;
 use klamm_host::Host;
 
-/// From here on a request has several groups.
+/// The first version in which a request can name several groups.
 const GROUPS_VERSION_MIN: i16 = 8;
-/// From here on topics have their ids.
+/// The first version that identifies topics by id.
 const TOPIC_ID_VERSION_MIN: i16 = 10;
-/// Before, an error is told for each partition.
+/// The first version with a group-level error code. Older versions report the error for each partition.
 const GROUP_ERROR_VERSION_MIN: i16 = 2;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest) -> OffsetFetchResponse {
@@ -47,7 +51,8 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest)
         let mut groups = Vec::with_capacity(request.groups.len());
         let mut seen = BTreeSet::new();
         for group in request.groups {
-            // All offsets of a group are a lot for a few bytes: asked for again, they are not told again.
+            // A few request bytes can select all offsets of a group, so a repeated group is returned only
+            // once.
             if !seen.insert(group.group_id.clone()) {
                 continue;
             }
@@ -60,7 +65,8 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest)
     for_one_group(answered)
 }
 
-/// `stable_since` is the arrival of a request that wants stable offsets.
+/// Fetches the offsets of one group. `stable_since` is the request's arrival time if it requires stable
+/// offsets.
 async fn fetch<H: Host>(
     broker: &Broker<H>,
     mut group: OffsetFetchRequestGroup,
@@ -94,14 +100,14 @@ async fn fetch<H: Host>(
         for topic in answered.topics.iter_mut().filter(|topic| topic.topic_id == Uuid::ZERO) {
             topic.topic_id = image.topic_by_name(&topic.name).map_or(Uuid::ZERO, |known| known.id.0);
         }
-        // Without an id it cannot be told.
+        // These versions cannot represent a topic that has no id.
         answered.topics.retain(|topic| topic.topic_id != Uuid::ZERO);
     }
     answered.topics.extend(refused);
     answered
 }
 
-/// A partition's metadata may be long: however often it is named, it is told once.
+/// Removes repeated partitions. Offset metadata can be large, so each partition is returned only once.
 fn keep_first_mentions(group: &mut OffsetFetchRequestGroup) {
     let mut seen = BTreeMap::<(WireStr, Uuid), BTreeSet<i32>>::new();
     for topics in group.topics.iter_mut() {
@@ -114,7 +120,7 @@ fn keep_first_mentions(group: &mut OffsetFetchRequestGroup) {
     }
 }
 
-/// Gives every topic its name, and takes out what is not there.
+/// Resolves topic ids to names. Removes unknown topics from `group` and returns their error results.
 fn take_unknown(
     image: &MetadataImage,
     group: &mut OffsetFetchRequestGroup,
@@ -165,7 +171,7 @@ fn failed_topic(topic: &OffsetFetchRequestTopics, error: ErrorCode) -> OffsetFet
     }
 }
 
-/// What a request before version 8 asks, as a later one would.
+/// Converts a request older than version 8 to the per-group format of later versions.
 fn of_one_group(
     group_id: WireStr,
     topics: Option<Vec<klamm_protocol::messages::offset_fetch::OffsetFetchRequestTopic>>,

@@ -1,8 +1,8 @@
 //! OffsetForLeaderEpoch, versions 2 to 4 (KIP-101, KIP-279, KIP-320).
 //!
-//! Where the largest known epoch not above the requested one ends; the current epoch
-//! ends at the log's end (for consumers: at the high watermark, which with one replica
-//! is the same).
+//! Returns the end offset of the largest known leader epoch that is not above the requested one. The current
+//! epoch ends at the log end offset. For consumers it ends at the high watermark, which is the same offset
+//! when there is one replica.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, PartitionIndex};

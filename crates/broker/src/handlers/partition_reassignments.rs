@@ -1,5 +1,7 @@
-//! AlterPartitionReassignments, versions 0 and 1 (1: whether the number of replicas may change, KIP-860), and
-//! ListPartitionReassignments, version 0 (KIP-455). The controller decides.
+//! AlterPartitionReassignments, versions 0 and 1, and ListPartitionReassignments, version 0 (KIP-455).
+//!
+//! The controller handles the changes. Version 1 adds a flag that says whether the replication factor may
+//! change (KIP-860).
 
 use klamm_cluster::controller::{ReassignPartitions, questions};
 use klamm_cluster::image::{PartitionImage, TopicImage};
@@ -44,12 +46,14 @@ pub(super) async fn alter<H: Host>(
             responses.push(ReassignableTopicResponse { name: topic.into(), ..Default::default() });
         }
         let error = result.err();
-        responses.last_mut().expect("there is one").partitions.push(ReassignablePartitionResponse {
-            partition_index: index.0,
-            error_code: error.as_ref().map_or(ErrorCode::None, |error| error.code).code(),
-            error_message: error.and_then(|error| error.message).map(Into::into),
-            ..Default::default()
-        });
+        responses.last_mut().expect("the topic's response was pushed above").partitions.push(
+            ReassignablePartitionResponse {
+                partition_index: index.0,
+                error_code: error.as_ref().map_or(ErrorCode::None, |error| error.code).code(),
+                error_message: error.and_then(|error| error.message).map(Into::into),
+                ..Default::default()
+            },
+        );
     }
     AlterPartitionReassignmentsResponse {
         allow_replication_factor_change,

@@ -1,25 +1,29 @@
 //! Produce, versions 3 to 13.
 //!
-//! Decoded and validated on the connection's thread; batches of one group of requests
-//! for one partition go into one append. acks=1 answers once the batch is in the log, acks=all once
-//! it counts (`klamm.durability`); acks=0 has no answer, and a failure closes the connection,
-//! as in Kafka.
+//! Requests are decoded and validated on the connection's thread. Within one group of requests, all batches
+//! for the same partition go into a single append.
 //!
-//! - 3: record batches of magic 2 (KIP-98); lower versions are advertised for an old
-//!   librdkafka (KAFKA-18659) and refused.
-//! - 7: zstd (KIP-110). 8: record errors (KIP-467). 9: flexible. 13: topic ids (KIP-516).
+//! With acks=1 the response is sent once the batch is in the log, and with acks=all once it is committed (see
+//! `klamm.durability`). With acks=0 there is no response, and a failure closes the connection, as in Kafka.
+//!
+//! - Version 3 introduces record batches with magic 2 (KIP-98). Lower versions are advertised for the sake of
+//!   old librdkafka releases (KAFKA-18659), but rejected.
+//! - Version 7 adds zstd (KIP-110).
+//! - Version 8 adds per-record errors (KIP-467).
+//! - Version 9 is the first flexible version.
+//! - Version 13 uses topic ids (KIP-516).
 //!
 //! | error | when |
 //! |---|---|
-//! | UNKNOWN_TOPIC_OR_PARTITION, UNKNOWN_TOPIC_ID | no such topic or partition |
-//! | INVALID_TOPIC_EXCEPTION | an internal topic, except from `__admin_client` |
-//! | INVALID_REQUIRED_ACKS | acks is none of 0, 1, -1 |
-//! | TRANSACTIONAL_ID_AUTHORIZATION_FAILED | a transactional batch without a transactional id |
-//! | INVALID_PRODUCER_ID_MAPPING | transactional batches of several producers |
-//! | INVALID_TXN_STATE | a transactional batch of no open transaction, or another one within it |
-//! | what the transaction coordinator says | see `transactional` |
-//! | what the checks of record batches say | see `klamm_protocol::records` |
-//! | OUT_OF_ORDER_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH | idempotence (KIP-98) |
+//! | UNKNOWN_TOPIC_OR_PARTITION, UNKNOWN_TOPIC_ID | the topic or partition does not exist |
+//! | INVALID_TOPIC_EXCEPTION | the topic is internal and the client id is not `__admin_client` |
+//! | INVALID_REQUIRED_ACKS | acks is not 0, 1 or -1 |
+//! | TRANSACTIONAL_ID_AUTHORIZATION_FAILED | the request has a transactional batch but no transactional id |
+//! | INVALID_PRODUCER_ID_MAPPING | the request has transactional batches from several producers |
+//! | INVALID_TXN_STATE | a transactional batch has no open transaction, or a non-transactional batch arrives during one |
+//! | errors from the transaction coordinator | see `transactional` |
+//! | errors from record batch validation | see `klamm_protocol::records` |
+//! | OUT_OF_ORDER_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH | an idempotence check failed (KIP-98) |
 //! | KAFKA_STORAGE_ERROR | the log directory failed |
 
 mod growth;
@@ -49,7 +53,7 @@ use super::leader_hints;
 use crate::broker::Broker;
 use crate::request::slots::Slots;
 use crate::request::{self, CloseReason, Frame, Meta, Response};
-use crate::security::authorization as rights;
+use crate::security::authorization;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::acks::AppendOwner;
@@ -61,22 +65,23 @@ use growth::{FREE_GROWTH_BYTES, Growth};
 pub(crate) use transactional::UnverifiedProduce;
 use transactional::may_begin;
 
-/// The client id that may write internal topics: Kafka's `__admin_client`.
+/// The client id that may write to internal topics, as in Kafka.
 const ADMIN_CLIENT_ID: &str = "__admin_client";
-/// What a batch may unpack to on its connection's thread: a millisecond at most (gzip), and the hop elsewhere costs
-/// a twentieth of that.
+/// The largest decompressed size of a batch that is validated on the connection's thread. This takes at most
+/// a millisecond (with gzip). Handing the work to another thread costs a twentieth of that.
 const HERE_BYTES_MAX: usize = 256 * 1024;
-/// So many records of one request get an error of their own; further batches are refused as a whole.
+/// The maximum number of per-record errors in one response. Further invalid batches get only a batch-level
+/// error.
 const RECORD_ERRORS_MAX: usize = ProduceReject::RECORD_ERRORS_MAX;
-/// The slot of a batch that nobody waits for (acks=0).
+/// The response slot of a batch that gets no response (acks=0).
 const NO_SLOT: u64 = u64::MAX;
 
 thread_local! {
-    /// Codecs keep megabytes between batches, which is too much for every connection.
+    /// Codecs keep megabytes of state between batches, which is too much to hold per connection.
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
-/// A produce request that waits for its batches.
+/// A produce request that is waiting for its appends to complete.
 #[derive(Debug)]
 pub(crate) struct ParkedProduce {
     meta: Meta,
@@ -84,14 +89,14 @@ pub(crate) struct ParkedProduce {
     waiting_count: u32,
 }
 
-/// The batches of the produce requests that one read brought.
+/// The batches of all produce requests that arrived in one socket read.
 #[derive(Default)]
 pub(crate) struct ProduceGroup {
     entries: Vec<Entry>,
     slots: Vec<u64>,
-    /// How much larger the batches are than they were sent.
+    /// The number of bytes by which recompression has enlarged the batches.
     growth_bytes: usize,
-    /// A request with acks=0 was refused in part; the connection closes once the rest is in the log.
+    /// Whether part of an acks=0 request was rejected. The connection closes once the rest is in the log.
     has_unacknowledged_failure: bool,
 }
 
@@ -101,18 +106,21 @@ struct Entry {
     ticket: Ticket,
 }
 
-/// What became of a request.
+/// The result of decoding and validating a produce request.
 pub(crate) enum Collected {
-    /// Its batches are in the group.
+    /// The batches were added to the group, and the response waits for their appends.
     Parked(ParkedProduce),
-    /// They are, and nobody waits for an answer.
+    /// The batches were added to the group, and the client expects no response (acks=0).
     Unanswered(Meta),
-    /// A transaction coordinator must be asked first: a barrier, as all APIs but Produce.
+    /// The transaction coordinator must verify the request first. Like every API other than Produce, this
+    /// blocks later requests on the connection.
     Unverified(UnverifiedProduce),
 }
 
-/// Decodes and validates a request into `group`. `None`, and nothing new there, if that keeps a core busy for long:
-/// [`collect_aside`] does it then, before anything that came behind it.
+/// Decodes and validates a request, and adds its batches to `group`.
+///
+/// Returns `None` and adds nothing if that would take too much CPU time. The caller must then use
+/// [`collect_offloaded`] before it handles any later request.
 pub(crate) fn collect<H: Host>(
     cx: &Context<H>,
     group: &mut ProduceGroup,
@@ -122,7 +130,8 @@ pub(crate) fn collect<H: Host>(
     collect_within(None, cx, group, frame, slot)
 }
 
-/// Does what [`collect`] left, where it disturbs no connection. `group` is empty.
+/// Handles a request that [`collect`] declined, on the CPU pool so that no connection is delayed. `group`
+/// must be empty.
 pub(crate) async fn collect_aside<H: Host>(
     cx: Context<H>,
     mut group: ProduceGroup,
@@ -132,7 +141,8 @@ pub(crate) async fn collect_aside<H: Host>(
     let cx = Arc::new(cx);
     let mut growth = Growth::default();
     loop {
-        let (its_cx, frame) = (cx.clone(), frame.clone());
+        let its_cx = cx.clone();
+        let frame = frame.clone();
         let work = move || {
             let collected = collect_within(Some(&mut growth), &its_cx, &mut group, frame, slot);
             (growth, group, collected)
@@ -146,8 +156,10 @@ pub(crate) async fn collect_aside<H: Host>(
     }
 }
 
-/// Work that is done aside has a `growth`. `None`, and nothing new in the group, if the request is too much for the
-/// connection's thread, or if it has to wait for memory aside.
+/// Implements [`collect`] and [`collect_offloaded`]. `growth` is `Some` when the work is offloaded.
+///
+/// Returns `None` and adds nothing to the group if the request is too expensive for the connection's thread
+/// or, when offloaded, has to wait for memory.
 fn collect_within<H: Host>(
     mut growth: Option<&mut Growth>,
     cx: &Context<H>,
@@ -163,7 +175,7 @@ fn collect_within<H: Host>(
     let may_write_internal = cx.client_id == ADMIN_CLIENT_ID;
     let are_acks_valid = (-1..=1).contains(&request.acks);
     let may_transact =
-        cx.access.as_ref().map_or(Ok(()), |access| rights::transactional_batches(access, &request));
+        cx.access.as_ref().map_or(Ok(()), |access| authorization::transactional_batches(access, &request));
     let index = broker.topics.load();
     let first_entry = group.entries.len();
     let mut has_failed = false;
@@ -275,12 +287,12 @@ fn collect_within<H: Host>(
     Ok(Some(Collected::Parked(ParkedProduce { meta, response, waiting_count })))
 }
 
-/// What the transactional batches of one request have in common.
+/// A summary of the transactional batches in one request.
 #[derive(Default)]
 struct Transaction {
     producer: Option<Producer>,
     has_several_producers: bool,
-    /// One of them may begin its transaction in its partition.
+    /// Whether any batch may be the first of its transaction in its partition.
     may_begin: bool,
 }
 
@@ -295,7 +307,7 @@ impl Transaction {
         self.may_begin |= may_begin(broker, entry, version);
     }
 
-    /// Why the whole request is refused.
+    /// Returns the error with which the whole request must be rejected, if any.
     fn error(&self, has_transactional_id: bool) -> Option<ErrorCode> {
         match self.producer {
             None => None,
@@ -306,7 +318,7 @@ impl Transaction {
     }
 }
 
-/// Why a partition's data was refused before it came to the log.
+/// The reason why a partition's data was rejected before it reached the log.
 struct Refused {
     code: ErrorCode,
     log_start_offset: i64,
@@ -344,15 +356,17 @@ impl Refused {
     }
 }
 
-/// How a request's data came.
+/// The parameters of the request that carried a batch.
 #[derive(Clone, Copy)]
 struct Sent {
     acks: i16,
     version: i16,
 }
 
-/// Until when other replicas may take for a batch. In a cluster a partition may get some while the batch waits; a single
-/// node waits only for its own disk.
+/// Returns the time by which the other replicas must have replicated a batch.
+///
+/// In a cluster there is always a deadline, because a partition may gain replicas while the batch waits. A
+/// single node waits only for its own disk and has no deadline.
 fn deadline<H: Host>(broker: &Broker<H>, timeout_ms: i32) -> MonoMs {
     match broker.membership {
         None => Ticket::NO_DEADLINE,
@@ -360,7 +374,10 @@ fn deadline<H: Host>(broker: &Broker<H>, timeout_ms: i32) -> MonoMs {
     }
 }
 
-/// `None` if the batch unpacks to more than `bytes_max`, or is to be compressed and larger than that.
+/// Looks up the partition and validates its batch.
+///
+/// Returns `None` if the batch decompresses to more than `bytes_max`, or if it is larger than that and has to
+/// be recompressed.
 fn accept<H: Host>(
     broker: &Broker<H>,
     bytes_max: usize,
@@ -392,13 +409,14 @@ fn accept<H: Host>(
     }
 }
 
-/// The topic stores its batches in another codec than the producer's.
+/// Returns whether the topic stores batches with a different codec than the producer used.
 fn is_compressed_here(records: &[u8], rules: &ProduceRules) -> bool {
     let sent = BatchHeader::parse(records).ok().and_then(|header| header.attributes.compression().ok());
     matches!((rules.compression, sent), (TopicCompression::To(stored, _), Some(sent)) if stored != sent)
 }
 
-/// Appends what was collected: each partition once. `uncommitted` gets the directories that it waits for.
+/// Appends the collected batches, with one append per partition. Adds to `uncommitted` the log directories
+/// that must commit before the appends complete.
 pub(crate) fn append<H: Host>(
     cx: &ConnectionContext<H>,
     group: &mut ProduceGroup,
@@ -415,7 +433,7 @@ pub(crate) fn append<H: Host>(
     let mut entries = std::mem::take(&mut group.entries);
     let is_one_partition = entries.windows(2).all(|pair| Arc::ptr_eq(&pair[0].partition, &pair[1].partition));
     if !is_one_partition {
-        // Stable: a partition's batches keep their order.
+        // The sort is stable, so the batches of each partition keep their order.
         entries.sort_by_key(|entry| (entry.partition.topic_id, entry.partition.index));
     }
     let owner: Arc<dyn AppendOwner> = waker.clone();
@@ -460,7 +478,7 @@ pub(crate) fn append<H: Host>(
     if has_unacknowledged_failure { Err(CloseReason::UnacknowledgedFailure) } else { Ok(()) }
 }
 
-/// Puts an answer from another thread into its slot.
+/// Stores an append result that arrived from another thread in its response slot.
 pub(crate) fn complete<H: Host>(
     cx: &ConnectionContext<H>,
     slots: &mut Slots<ParkedProduce, Response>,
@@ -478,7 +496,8 @@ pub(crate) fn complete<H: Host>(
 
 fn fill(slots: &mut Slots<ParkedProduce, Response>, slot: u64, place: (u32, u32), result: AppendResult) {
     let Some(parked) = slots.parked(slot) else { return };
-    let (topic, partition) = (place.0 as usize, place.1 as usize);
+    let topic = place.0 as usize;
+    let partition = place.1 as usize;
     let response = &mut parked.response.responses[topic].partition_responses[partition];
     parked.waiting_count -= 1;
     put_result(response, result);
@@ -498,7 +517,7 @@ fn put_result(response: &mut PartitionProduceResponse, result: AppendResult) {
                 response.log_start_offset = -1;
             }
             if code != ErrorCode::KafkaStorageError {
-                // A client need not know the paths of our disks.
+                // Storage errors get no message, because it would reveal disk paths to the client.
                 response.error_message = Some(error.to_string().into());
             }
         }
@@ -520,7 +539,8 @@ impl ParkedProduce {
     }
 }
 
-/// As Kafka: not with the errors by which the log may not be the partition's any more, nor with those of a batch's size.
+/// Returns whether a response with this error includes the log start offset. As in Kafka, it is omitted for
+/// errors about a batch's size and for errors that mean the log may no longer belong to the partition.
 fn tells_log_start(error: ErrorCode) -> bool {
     !matches!(
         error,
@@ -546,7 +566,7 @@ fn failed(index: i32, error: ErrorCode) -> PartitionProduceResponse {
 
 fn error_code(failure: &AppendFailure) -> ErrorCode {
     match failure {
-        // The client looks the topic up again and finds it gone.
+        // The client refreshes its metadata and finds that the topic is gone.
         AppendFailure::Closed => ErrorCode::NotLeaderOrFollower,
         AppendFailure::TimedOut => ErrorCode::RequestTimedOut,
         AppendFailure::Refused(error) => request::append_error_code(error),

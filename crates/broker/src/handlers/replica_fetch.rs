@@ -1,5 +1,7 @@
-//! What a leader learns from a follower's fetch: how far it is, which counts when the request arrives and never for a
-//! position that is not on this log (R8).
+//! Updates the leader's view of a follower from the follower's fetch request.
+//!
+//! The follower's position counts as soon as the request arrives. A position that is not on the leader's log
+//! never counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +15,11 @@ use klamm_host::Host;
 use klamm_storage::partition::Partition;
 use klamm_storage::read::plan::{self, FetchKey, FetchWanted, check_leader_epoch};
 
-/// Of a follower that does not say which process of a broker it is.
+/// The broker epoch of a follower that does not send one.
 const NO_EPOCH: BrokerEpoch = BrokerEpoch(-1);
 
-/// Notes how far `node` is with what it wants. What it gets nothing of comes back, by place.
+/// Records the fetch offsets of follower `node`. Returns the errors of rejected partitions, keyed by their
+/// index in `wanted`.
 pub(super) fn note<H: Host>(
     broker: &Arc<Broker<H>>,
     node: NodeId,
@@ -24,8 +27,9 @@ pub(super) fn note<H: Host>(
     wanted: &[(FetchKey, FetchWanted)],
     uses_topic_ids: bool,
 ) -> BTreeMap<usize, ErrorCode> {
-    // Membership and epoch are looked at in one image (R4).
-    let (index, image) = (broker.topics.load(), broker.image.load());
+    // ISR eligibility and the broker epoch must be read from the same image.
+    let index = broker.topics.load();
+    let image = broker.image.load();
     let may_join = image.may_be_in_sync(node, Some(epoch));
     let is_stale = epoch != NO_EPOCH && image.broker(node).is_some_and(|known| known.epoch > epoch);
     let mut refused = BTreeMap::new();
@@ -33,7 +37,7 @@ pub(super) fn note<H: Host>(
         let Ok(partition) = plan::find(&index, key, uses_topic_ids) else { continue };
         if check_leader_epoch(&partition, want.current_leader_epoch).is_err() || !is_on_log(&partition, want)
         {
-            // The answer says why.
+            // The read path reports the reason in the response.
             continue;
         }
         if is_stale {
@@ -58,7 +62,7 @@ pub(super) fn note<H: Host>(
     refused
 }
 
-/// False for an offset that the log does not have, or has in another epoch.
+/// Returns `false` if the log does not contain the fetch offset, or contains it in a different leader epoch.
 fn is_on_log(partition: &Partition, want: &FetchWanted) -> bool {
     let limits = partition.view.limits();
     let is_there = (limits.log_start.0..=limits.end.offset.0).contains(&want.fetch_offset);

@@ -1,4 +1,5 @@
-//! SaslHandshake and SaslAuthenticate where no login is due: on a listener without, or behind one.
+//! SaslHandshake and SaslAuthenticate when no authentication is expected: on a listener without SASL, or
+//! after the client has authenticated.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};

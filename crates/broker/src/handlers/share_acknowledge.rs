@@ -1,16 +1,18 @@
-//! ShareAcknowledge, versions 1 and 2 (KIP-932): a member accepts, releases or rejects records, or closes its session.
+//! ShareAcknowledge, versions 1 and 2 (KIP-932): a member accepts, releases or rejects records, or closes its
+//! session.
 //!
-//! - 2: locks are renewed (KIP-1222).
+//! Version 2 adds the renewal of acquisition locks (KIP-1222).
 //!
-//! | error of a partition | when |
+//! | partition error | when |
 //! |---|---|
-//! | INVALID_REQUEST | batches that are malformed, or lie behind all that was delivered |
-//! | INVALID_RECORD_STATE | a record is not the member's; a renewal where the group allows none |
-//! | COORDINATOR_NOT_AVAILABLE | it could not be written; the records are the member's still |
-//! | NOT_LEADER_OR_FOLLOWER, GROUP_ID_NOT_FOUND | the partition is led anew, or its state was altered or deleted |
-//! | UNKNOWN_TOPIC_OR_PARTITION | also where the group has not fetched from it |
+//! | INVALID_REQUEST | the batches are malformed, or lie beyond the last delivered offset |
+//! | INVALID_RECORD_STATE | the member has not acquired the record, or the group does not allow renewals |
+//! | COORDINATOR_NOT_AVAILABLE | the state could not be written; the member still holds the records |
+//! | NOT_LEADER_OR_FOLLOWER, GROUP_ID_NOT_FOUND | the partition's leadership changed, or its state was altered or deleted |
+//! | UNKNOWN_TOPIC_OR_PARTITION | also if the group has not fetched from the partition |
 //!
-//! The errors of the whole are those of [`super::share_fetch`]; it opens no session.
+//! The top-level errors are the same as for [`super::share_fetch`], except that this request never opens a
+//! session.
 
 use klamm_host::Host;
 use klamm_protocol::messages::share_acknowledge::{

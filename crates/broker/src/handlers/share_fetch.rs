@@ -1,16 +1,16 @@
-//! ShareFetch, versions 1 and 2 (KIP-932): a member acknowledges what it has, and acquires more.
+//! ShareFetch, versions 1 and 2 (KIP-932): a member acknowledges records and acquires more.
 //!
-//! Acknowledgements are written first, so that they free the window for this very fetch; their errors are those of
-//! [`super::share_acknowledge`]. Records go out as for a Fetch, from the page cache.
+//! Acknowledgements are written first, so that they free the in-flight window for the same fetch. Their
+//! errors are those of [`super::share_acknowledge`]. Records are sent from the page cache, as for Fetch.
 //!
-//! - 2: a strict limit of records (KIP-1206); renewals, with which nothing is fetched (KIP-1222).
+//! Version 2 adds a strict record limit (KIP-1206), and lock renewals, which fetch nothing (KIP-1222).
 //!
-//! | error of the whole | when |
+//! | top-level error | when |
 //! |---|---|
 //! | UNSUPPORTED_VERSION | `share.version` is 0 |
-//! | INVALID_REQUEST | no group or member; an unknown mode; acknowledgements in a new session; a renewal that wants records |
-//! | SHARE_SESSION_NOT_FOUND, INVALID_SHARE_SESSION_EPOCH | there is no session, or its next epoch is another |
-//! | SHARE_SESSION_LIMIT_REACHED | after MaxWaitMs, or clients would ask in a loop |
+//! | INVALID_REQUEST | the group or member id is missing, the acquire mode is unknown, a new session has acknowledgements, or a renewal requests records |
+//! | SHARE_SESSION_NOT_FOUND, INVALID_SHARE_SESSION_EPOCH | the session does not exist, or expects a different epoch |
+//! | SHARE_SESSION_LIMIT_REACHED | returned only after `MaxWaitMs`, so that clients do not retry in a tight loop |
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -66,7 +66,8 @@ pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
         Err(error) => return refuse(error),
     };
     let rules = lookup::rules(&cx.broker, &member.group);
-    // Before anything waits: they count also if the member goes right behind its request.
+    // Apply the acknowledgements before the first await, so that they take effect even if the member
+    // disconnects right after its request.
     let noted = said.note(&cx.broker, cx.access.as_ref(), &member, rules);
     Handled::Later(Box::pin(async move {
         let acknowledged = noted.results().await;
@@ -83,7 +84,8 @@ pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     }))
 }
 
-/// The one place that says how much may be acquired. The quota is asked here: what is locked is also sent (F9).
+/// Computes how much the request may acquire. All limits are applied here, including the quota, because every
+/// record that is locked must also be sent.
 fn room<H: Host>(cx: &Context<H>, request: &ShareFetchRequest) -> Room {
     let not_negative = |number: i32| u64::try_from(number).unwrap_or(0);
     let bytes_max = not_negative(request.max_bytes.min(cx.broker.config.fetch_max_bytes))
@@ -104,7 +106,8 @@ fn enter_session<H: Host>(
     cx: &Context<H>,
     mut request: ShareFetchRequest,
 ) -> Result<(Member, Resolved, Said), ErrorCode> {
-    let (broker, epoch) = (&cx.broker, request.share_session_epoch);
+    let broker = &cx.broker;
+    let epoch = request.share_session_epoch;
     let member = member(broker, request.group_id.as_deref(), request.member_id.as_deref())?;
     let mut said = said!(request);
     let named = said.batches.keys().copied().collect_ordered();
@@ -133,7 +136,8 @@ fn enter_session<H: Host>(
     Ok((member, session, said))
 }
 
-/// Tells of partitions that are new in the session, or have acknowledgements, records or an error (F7).
+/// Builds the response. It includes only partitions that are new in the session or have acknowledgements,
+/// records or an error.
 fn answer<H: Host>(
     cx: &Context<H>,
     meta: Meta,
@@ -154,9 +158,10 @@ fn answer<H: Host>(
     for (of, error) in fetched.errors {
         answers.entry(of).or_insert_with_key(empty).error_code = error.code();
     }
-    // Regions come up in the order of the answer.
+    // The encoder consumes the regions in the order of the response.
     fetched.delivered.sort_by_key(|(of, _)| *of);
-    let (mut regions, mut bytes) = (VecDeque::new(), 0);
+    let mut regions = VecDeque::new();
+    let mut bytes = 0;
     for (of, Delivered { acquired, records, len_bytes }) in fetched.delivered {
         let data = answers.entry(of).or_insert_with_key(empty);
         data.acquired_records = acquired.into_iter().map(acquired_records).collect();

@@ -1,11 +1,12 @@
-//! What brokers ask a share coordinator (KIP-932): InitializeShareGroupState 0, ReadShareGroupState 0, WriteShareGroupState 0
-//! and 1, DeleteShareGroupState 0, ReadShareGroupStateSummary 0 and 1.
+//! The requests that brokers send to a share coordinator (KIP-932): InitializeShareGroupState 0,
+//! ReadShareGroupState 0, WriteShareGroupState 0 and 1, DeleteShareGroupState 0, and
+//! ReadShareGroupStateSummary 0 and 1.
 //!
-//! - 1: the delivery complete count, for the lag (KIP-1226).
+//! Version 1 adds the delivery complete count, from which lag is computed (KIP-1226).
 //!
-//! Each partition has the error of its state (`klamm_coordinator::share_state`), or NOT_COORDINATOR,
-//! COORDINATOR_LOAD_IN_PROGRESS or COORDINATOR_NOT_AVAILABLE. As in Kafka a request without a group has no results, and
-//! `share.version` is not looked at.
+//! Each partition gets the error of its state operation (see `klamm_coordinator::share_state`), or
+//! NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS or COORDINATOR_NOT_AVAILABLE. As in Kafka, a request without
+//! a group id has no results, and `share.version` is not checked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,9 +28,10 @@ use crate::request::told;
 use crate::share::persister;
 use crate::transactions::chunks::in_chunks;
 
-/// A handler for each API: the operation that a partition stands for, and the fields of its result.
+/// Defines one handler per API from two expressions: the operation for a requested partition, and the fields
+/// of its result.
 macro_rules! handlers {
-    ($($api:ident::{$request:ident, $topic:ident}: |$asked:pat_param| $operation:expr,
+    ($($api:ident::{$request:ident, $topic:ident}: |$requested:pat_param| $operation:expr,
         |$state:pat_param| { $($field:ident: $value:expr),* };)*) => {$(
         pub(super) async fn $api<H: Host>(
             cx: Context<H>,
@@ -38,15 +40,15 @@ macro_rules! handlers {
             let mut operations = Vec::new();
             for topic in &request.topics {
                 for partition in &topic.partitions {
-                    let $asked = partition;
+                    let $requested = partition;
                     operations.push(((TopicId(topic.topic_id), PartitionIndex(partition.partition)), $operation));
                 }
             }
-            let operated = operate_all(&cx, (*request.group_id).into(), operations).await;
-            let results = operated.into_iter().map(|(of @ (_, index), operated)| {
-                let (error_code, error_message) = told(operated.as_ref().map(|_| ()).map_err(Clone::clone));
-                let $state = operated.unwrap_or_default();
-                (of, $api::PartitionResult { partition: index.0, error_code, error_message, $($field: $value),* })
+            let outcomes = operate_all(&cx, (*request.group_id).into(), operations).await;
+            let results = outcomes.into_iter().map(|(key @ (_, index), outcome)| {
+                let (error_code, error_message) = told(outcome.as_ref().map(|_| ()).map_err(Clone::clone));
+                let $state = outcome.unwrap_or_default();
+                (key, $api::PartitionResult { partition: index.0, error_code, error_message, $($field: $value),* })
             });
             type Response = <$api::$request as Request>::Response;
             Response { results: by_topic(results, |topic_id, partitions| $api::$topic { topic_id, partitions }) }
@@ -56,23 +58,23 @@ macro_rules! handlers {
 
 handlers! {
     initialize::{InitializeShareGroupStateRequest, InitializeStateResult}:
-        |asked| Operation::Initialize { state_epoch: asked.state_epoch, start_offset: Offset(asked.start_offset) },
+        |data| Operation::Initialize { state_epoch: data.state_epoch, start_offset: Offset(data.start_offset) },
         |_| {};
     read::{ReadShareGroupStateRequest, ReadStateResult}:
-        |asked| Operation::Read(LeaderEpoch(asked.leader_epoch)),
+        |data| Operation::Read(LeaderEpoch(data.leader_epoch)),
         |state| {
             state_epoch: state.state_epoch,
             start_offset: state.progress.start_offset.0,
             state_batches: state.progress.batches.into_iter().map(Into::into).collect()
         };
     write::{WriteShareGroupStateRequest, WriteStateResult}:
-        |asked| Operation::Write(ShareState {
-            state_epoch: asked.state_epoch,
-            leader_epoch: LeaderEpoch(asked.leader_epoch),
+        |data| Operation::Write(ShareState {
+            state_epoch: data.state_epoch,
+            leader_epoch: LeaderEpoch(data.leader_epoch),
             progress: Progress {
-                start_offset: Offset(asked.start_offset),
-                delivery_complete_count: asked.delivery_complete_count,
-                batches: asked.state_batches.iter().map(Into::into).collect(),
+                start_offset: Offset(data.start_offset),
+                delivery_complete_count: data.delivery_complete_count,
+                batches: data.state_batches.iter().map(Into::into).collect(),
             },
         }),
         |_| {};
@@ -89,7 +91,10 @@ handlers! {
         };
 }
 
-/// Kafka puts several writes of one partition into a request. All are done, and its one result is an error if any has one.
+/// Runs the operations and returns one result per partition.
+///
+/// Kafka can put several writes for one partition into a request. All of them are applied, and the
+/// partition's result is an error if any of them fails.
 async fn operate_all<H: Host>(
     cx: &Context<H>,
     group: Arc<str>,
@@ -99,7 +104,8 @@ async fn operate_all<H: Host>(
     if group.is_empty() {
         return results;
     }
-    // A read that is repeated would take the memory of a state each time: the highest epoch stands for all.
+    // Each repeated read would allocate another copy of the state, so only the read with the highest epoch
+    // runs.
     let epoch_of =
         |operation: &Operation| if let Operation::Read(epoch) = operation { Some(*epoch) } else { None };
     operations.sort_by_key(|(of, operation)| (*of, std::cmp::Reverse(epoch_of(operation))));

@@ -1,7 +1,11 @@
-//! ShareGroupHeartbeat 1, ShareGroupDescribe 1, AlterShareGroupOffsets 0 and DeleteShareGroupOffsets 0 (KIP-932): what a share
-//! group's coordinator decides. It holds an answer back until the state that it needs is initialized or deleted.
+//! ShareGroupHeartbeat 1, ShareGroupDescribe 1, AlterShareGroupOffsets 0 and DeleteShareGroupOffsets 0
+//! (KIP-932).
 //!
-//! The errors are the group's (`klamm_coordinator::group::share`), and NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+//! The group coordinator handles these requests. It delays a response until the share state that the response
+//! depends on has been initialized or deleted.
+//!
+//! The errors are those of the group (see `klamm_coordinator::group::share`), NOT_COORDINATOR and
+//! COORDINATOR_LOAD_IN_PROGRESS.
 
 use klamm_coordinator::contract::Question;
 use klamm_coordinator::group::share::is_served;
@@ -86,7 +90,8 @@ pub(super) async fn delete_offsets<H: Host>(
     })
 }
 
-/// What is wrong on every broker is said before that this one is not the coordinator.
+/// Sends a request to the group coordinator. Errors that every broker would return take precedence over
+/// NOT_COORDINATOR.
 async fn ask<H: Host, A>(
     cx: &Context<H>,
     group_id: &str,

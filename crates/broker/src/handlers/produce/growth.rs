@@ -1,7 +1,10 @@
-//! Batches that grow because their topic stores them in another codec. A kilobyte can become a megabyte, so the growth counts
-//! in the memory for responses until the batches are written.
+//! Memory accounting for batches that grow because their topic stores them with a different codec.
 //!
-//! **Invariant:** a request waits for that memory as a whole. Refusing one batch would let later ones overtake it.
+//! A kilobyte can become a megabyte, so the growth is charged to the response memory budget until the batches
+//! are written.
+//!
+//! **Invariant:** a request waits for that memory as a whole. Rejecting a single batch would let later
+//! batches overtake it.
 
 use std::sync::Arc;
 
@@ -14,10 +17,11 @@ use crate::handlers::context::Context;
 use crate::request::limits::fair::Holding;
 use crate::request::{CloseReason, too_large};
 
-/// Growth up to here is not counted. It is also what the batches of one read may grow by on their connection's thread.
+/// Growth up to this size is not charged. It is also the limit by which the batches of one socket read may
+/// grow on the connection's thread.
 pub(super) const FREE_GROWTH_BYTES: usize = 1024 * 1024;
 
-/// What the batches of one request have grown by.
+/// The number of bytes by which the batches of one request have grown, and the memory reserved for them.
 #[derive(Default)]
 pub(super) struct Growth {
     bytes: usize,
@@ -36,10 +40,11 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl Growth {
-    /// Adds a batch's growth. False if the budget has no room now: the request starts again after [`Growth::wait`].
+    /// Adds a batch's growth. Returns `false` if the budget is exhausted, in which case the caller must
+    /// restart the request after [`Self::wait`].
     pub(super) fn add<H: Host>(&mut self, cx: &Context<H>, more_bytes: usize) -> Result<bool, CloseReason> {
         let bytes_max = cx.broker.config.response_bytes_max;
-        // One batch may be larger than the limit, since its topic allows that.
+        // The check precedes the addition, because a topic may allow a single batch that exceeds the limit.
         if self.bytes > bytes_max {
             return Err(too_large(ApiKey::Produce, bytes_max));
         }
@@ -54,7 +59,7 @@ impl Growth {
         Ok(missing_bytes == 0 || holding.try_grow(missing_bytes, cx.broker.host.mono(), false))
     }
 
-    /// Gives everything back, and waits for twice as much as the last attempt had reached.
+    /// Releases the reservation, then waits for twice as much memory as the last attempt had reached.
     pub(super) async fn wait<H: Host>(&mut self, cx: &Context<H>) {
         let wanted_bytes = (2 * self.bytes).min(cx.broker.config.response_bytes_max);
         *self = Self::default();

@@ -1,14 +1,14 @@
-//! A produce request whose records would begin a transaction in some partition: its coordinator is asked
-//! first, and meanwhile nothing else of the connection is handled.
+//! Produce requests whose records would start a transaction in a partition.
 //!
-//! Batches that go on with an open transaction never come here.
+//! The transaction coordinator verifies such a request first, and the connection handles no other request in
+//! the meantime. Batches that continue an open transaction never reach this module.
 //!
-//! | error of the coordinator | what the producer is told |
+//! | coordinator's error | error returned to the producer |
 //! |---|---|
 //! | PRODUCER_FENCED | INVALID_PRODUCER_EPOCH |
-//! | the partition was not added | TRANSACTION_ABORTABLE, before version 11 INVALID_TXN_STATE |
-//! | COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR | NOT_ENOUGH_REPLICAS, which old clients try again |
-//! | CONCURRENT_TRANSACTIONS | the same; from version 12 on as it is |
+//! | the partition was not added | TRANSACTION_ABORTABLE, or INVALID_TXN_STATE before version 11 |
+//! | COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR | NOT_ENOUGH_REPLICAS, which old clients retry |
+//! | CONCURRENT_TRANSACTIONS | NOT_ENOUGH_REPLICAS, or unchanged from version 12 on |
 
 use std::sync::Arc;
 
@@ -27,24 +27,24 @@ use crate::transactions::admission::{Claim, ClientLevel, admit};
 use crate::transactions::chunks::in_chunks;
 use klamm_host::Host;
 
-/// A request that waits for a transaction coordinator.
+/// A produce request that is waiting for verification by the transaction coordinator.
 pub(crate) struct UnverifiedProduce {
     pub(super) meta: Meta,
     pub(super) response: ProduceResponse,
     pub(super) entries: Vec<Entry>,
     pub(super) transactional_id: WireStr,
     pub(super) producer: Producer,
-    /// By acks.
+    /// `false` for acks=0.
     pub(super) is_answered: bool,
-    /// A partition was refused before.
+    /// Whether a partition was already rejected during validation.
     pub(super) has_failed: bool,
 }
 
 impl UnverifiedProduce {
-    /// Asks, appends what may be appended, and answers.
+    /// Verifies the partitions with the coordinator, appends the accepted batches and builds the response.
     pub(crate) async fn run<H: Host>(mut self, broker: Arc<Broker<H>>) -> Handled {
         let level = ClientLevel::of_produce(self.meta.version);
-        // A plain batch in the same request joins nothing.
+        // Non-transactional batches in the same request need no verification.
         let (joining, plain): (Vec<Entry>, Vec<Entry>) =
             self.entries.drain(..).partition(|entry| is_transactional(&entry.batch));
         let claims: Vec<Claim> = joining
@@ -94,7 +94,8 @@ impl UnverifiedProduce {
     }
 }
 
-/// True if a batch may begin a transaction in its partition, as far as can be seen without the log.
+/// Returns whether a batch may start a transaction in its partition, as far as can be determined without
+/// accessing the log.
 pub(super) fn may_begin<H: Host>(broker: &Broker<H>, entry: &Entry, version: i16) -> bool {
     let header = &entry.batch.header;
     is_transactional(&entry.batch)
