@@ -1,5 +1,7 @@
-//! How fast it is: programs in `src/bin` that load any broker over the wire, benchmarks of single crates in `benches`.
+//! Benchmarks. The programs in `src/bin` put load on any broker over the network, and `benches` measures
+//! individual crates.
 //!
-//! No test needs any of it, so `cargo xtask test` does not build it. This library holds what the programs share.
+//! No test depends on this crate, so `cargo xtask test` does not build it. This library holds the code that
+//! the programs share.
 
 pub mod usage;

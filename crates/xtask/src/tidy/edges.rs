@@ -1,7 +1,9 @@
-//! Which crate may use which: the walls of `ARCHITECTURE.md`, and the price of an outside dependency.
+//! Checks dependencies against `ARCHITECTURE.md`: which crate may use which, and that every third-party
+//! dependency is documented.
 //!
-//! Reads `cargo metadata --no-deps`. Dev-dependencies may cross walls inside the workspace (a test may use any
-//! crate), but an outside crate needs its line in the dependency table whatever it is used for.
+//! The data comes from `cargo metadata --no-deps`. Dev-dependencies within the workspace are unrestricted,
+//! because a test may use any crate. A third-party crate needs a row in the dependency table regardless of
+//! how it is used.
 
 use super::Finding;
 use super::architecture::{self, Row, table};
@@ -11,7 +13,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
-/// The column of the Code map that lists crates; `all` stands for every one.
+/// The column of the Code map that lists the allowed crates. `all` allows every crate.
 const MAY_USE: usize = 2;
 
 /// One member of the workspace.
@@ -20,7 +22,7 @@ pub struct Member {
     pub folder: String,
     /// Its package name.
     pub package: String,
-    /// What it depends on.
+    /// Its direct dependencies.
     pub dependencies: Vec<Dependency>,
 }
 
@@ -28,11 +30,11 @@ pub struct Member {
 pub struct Dependency {
     /// The package's name.
     pub package: String,
-    /// Whether it is for tests only.
+    /// Whether it is a dev-dependency.
     pub is_dev: bool,
 }
 
-/// Asks cargo for the members and their direct dependencies.
+/// Reads the workspace members and their direct dependencies from cargo.
 pub fn members(root: &Path) -> Result<Vec<Member>> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -44,11 +46,12 @@ pub fn members(root: &Path) -> Result<Vec<Member>> {
         bail!("cargo metadata failed: {}", String::from_utf8_lossy(&output.stderr));
     }
     let metadata: Value = serde_json::from_slice(&output.stdout).context("parse cargo metadata")?;
-    let packages = metadata["packages"].as_array().context("cargo metadata without packages")?;
+    let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
     Ok(packages.iter().map(member).collect())
 }
 
-/// Checks the edges inside the workspace, the table that allows them, and the dependency table.
+/// Checks the dependencies within the workspace against the Code map, and third-party dependencies against
+/// the dependency table.
 pub fn check(members: &[Member], architecture: &str, findings: &mut Vec<Finding>) {
     let code_map = table(architecture, "## Code map");
     let dependencies = table(architecture, "## Dependencies");
@@ -57,7 +60,8 @@ pub fn check(members: &[Member], architecture: &str, findings: &mut Vec<Finding>
         let manifest = format!("crates/{}/Cargo.toml", member.folder);
         let Some(row) = code_map.iter().find(|row| row.names(0) == [member.folder.as_str()]) else {
             let message = format!(
-                "`{}` has no row in ARCHITECTURE.md's Code map: what it is, what it may use",
+                "`{}` has no row in ARCHITECTURE.md's Code map: add one that says what it is and \
+                 which crates it may use",
                 member.folder
             );
             findings.push(Finding::error(&manifest, 1, "edge", message));
@@ -73,7 +77,8 @@ pub fn check(members: &[Member], architecture: &str, findings: &mut Vec<Finding>
                 Some(_) => {}
                 None if !in_dependency_table(&dependencies, &dependency.package) => {
                     let message = format!(
-                        "`{}` has no line in ARCHITECTURE.md's dependency table: job, alternatives, licence",
+                        "`{}` has no row in ARCHITECTURE.md's dependency table: add its purpose, \
+                         alternatives and licence",
                         dependency.package
                     );
                     findings.push(Finding::error(&manifest, 1, "dependency", message));
@@ -84,23 +89,26 @@ pub fn check(members: &[Member], architecture: &str, findings: &mut Vec<Finding>
     }
 }
 
-/// Checks that the table of crates names no others than there are.
+/// Checks that the Code map lists only crates that exist.
 fn check_code_map(members: &[Member], code_map: &[Row], findings: &mut Vec<Finding>) {
     let is_crate = |name: &str| members.iter().any(|member| member.folder == name);
     for row in code_map {
         if !matches!(row.names(0)[..], [name] if is_crate(name)) {
-            let message =
-                format!("{} is no folder under crates/: name one in backticks, or drop the row", row.cell(0));
+            let message = format!(
+                "{} is not a folder under crates/: name one in backticks, or remove the row",
+                row.cell(0)
+            );
             findings.push(Finding::error(architecture::FILE, row.line, "edge", message));
         }
         for name in row.names(MAY_USE).into_iter().filter(|name| !is_crate(name)) {
-            let message = format!("`{name}` is no folder under crates/: take it out of \"may use\"");
+            let message =
+                format!("`{name}` is not a folder under crates/: remove it from the \"may use\" column");
             findings.push(Finding::error(architecture::FILE, row.line, "edge", message));
         }
     }
 }
 
-/// Checks that versions stand in the workspace's table alone.
+/// Checks that a member's manifest leaves dependency versions to the workspace's table.
 pub fn check_manifest(path: &str, text: &str, findings: &mut Vec<Finding>) {
     let mut in_dependencies = false;
     for (index, line) in text.lines().enumerate() {
@@ -112,13 +120,14 @@ pub fn check_manifest(path: &str, text: &str, findings: &mut Vec<Finding>) {
             && !names(line, "workspace")
             && !is_sibling_without_defaults(line)
         {
-            let message = "take it from [workspace.dependencies]: `name.workspace = true`";
+            let message = "inherit the dependency from [workspace.dependencies]: `name.workspace = true`";
             findings.push(Finding::error(path, index + 1, "dependency", message));
         }
     }
 }
 
-/// An inherited dependency cannot switch off the default features, so such a one is named by its path.
+/// An inherited dependency cannot turn off default features, so a workspace crate that is used without them
+/// is referenced by path.
 fn is_sibling_without_defaults(line: &str) -> bool {
     line.contains("path = \"../") && line.contains("default-features = false")
 }
@@ -145,7 +154,7 @@ fn may_use(row: &Row, folder: &str) -> bool {
 fn wall(row: &Row) -> String {
     let allowed = row.names(MAY_USE);
     if allowed.is_empty() {
-        "it uses none of ours".to_owned()
+        "it may not use any workspace crate".to_owned()
     } else {
         format!("it may use {}", allowed.join(", "))
     }
@@ -182,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crossed_wall_is_found() {
+    fn forbidden_dependency_is_reported() {
         let table =
             format!("{CODE_MAP}| `protocol` | | |\n| `cluster` | | `protocol` |\n| `log` | | `protocol` |\n");
         let members = [
@@ -198,24 +207,24 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_outside_the_table_is_found() {
+    fn crate_missing_from_the_code_map_is_reported() {
         assert!(
             messages(&[of("surprise", &[])], CODE_MAP)[0].contains("no row in ARCHITECTURE.md's Code map")
         );
     }
 
     #[test]
-    fn a_row_without_its_crate_is_found() {
+    fn row_for_a_missing_crate_is_reported() {
         let table = format!("{CODE_MAP}| `log` | | `gone` |\n| `fuzz` | | |\n| prose | | |\n");
         let found = messages(&[of("log", &[])], &table);
         assert_eq!(found.len(), 3, "{found:?}");
-        assert!(found[0].starts_with("`gone` is no folder"));
-        assert!(found[1].starts_with("`fuzz` is no folder"));
-        assert!(found[2].starts_with("prose is no folder"));
+        assert!(found[0].starts_with("`gone` is not a folder"));
+        assert!(found[1].starts_with("`fuzz` is not a folder"));
+        assert!(found[2].starts_with("prose is not a folder"));
     }
 
     #[test]
-    fn a_dependency_without_its_line_is_found() {
+    fn undocumented_dependency_is_reported() {
         let members = [of("log", &[("tempfile", true), ("bytes", false), ("bytes-utils", false)])];
         let table = format!(
             "{CODE_MAP}| `log` | tempfile | |\n## Dependencies\ntempfile in prose\n| crate | job |\n|---|---|\n| bytestring, bytes | `buffers` |\n"
@@ -226,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_in_a_member_is_found() {
+    fn version_in_a_member_manifest_is_reported() {
         let mut findings = Vec::new();
         let text = "[dependencies]\nbytes = \"1\"\nsnap.workspace = true\ntokio = { workspace = true }\n[lints]\nx = 1\n";
         check_manifest("crates/log/Cargo.toml", text, &mut findings);
@@ -234,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn this_workspace_is_read() {
+    fn members_of_this_workspace_are_parsed() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let members = members(&root).unwrap();
         let xtask = members.iter().find(|m| m.package == "xtask").unwrap();

@@ -1,39 +1,41 @@
-//! Which module of a crate may import which: from the floors below its own, so that no circle can arise.
+//! Checks the layering of modules within a crate. A module may import only from layers below its own, so no
+//! cycle can arise.
 //!
-//! The floors stand in `ARCHITECTURE.md`, a row for each folder of sources. A module is its file `x.rs` and its folder
-//! `x/` as one. Nobody imports from the folder's root: it knows all its modules, so whoever asks it asks everybody.
-//! Tests are free, and so is a crate without a row.
+//! The layers are listed in `ARCHITECTURE.md`, with one row for each source folder. A module consists of both
+//! its file `x.rs` and its folder `x/`. No module may import from the folder's root, because the root depends
+//! on all of its modules. Tests are exempt, and so is a crate without a row.
 
 use super::Finding;
 use super::architecture::{self, quoted, table};
 use super::imports::{self, Import};
 use std::collections::{BTreeMap, BTreeSet};
 
-const RULE: &str = "floor";
+const RULE: &str = "layer";
 
 /// One row of the table.
 struct Floors<'a> {
     line: usize,
     /// The folder, relative to the workspace.
     folder: &'a str,
-    /// Each module with its floor, counted from the top.
+    /// The layer of each module, counted from the top.
     floor_of: BTreeMap<&'a str, usize>,
 }
 
-/// One source file that is no test.
+/// A source file that is not a test.
 struct Source<'a> {
     path: &'a str,
-    /// From the crate's root.
+    /// The module's path from the crate root.
     module: Vec<String>,
     imports: Vec<Import>,
 }
 
-/// Checks every folder that has a row; `files` are the `.rs` files of the workspace with their text.
+/// Checks every folder that has a row. `files` holds the path and contents of each `.rs` file in the
+/// workspace.
 pub fn check(architecture: &str, files: &[(String, String)], findings: &mut Vec<Finding>) {
-    for row in table(architecture, "### Floors") {
+    for row in table(architecture, "### Layers") {
         let folder = row.names(0).first().copied().unwrap_or_default();
         let Some((root, below)) = split_at_src(folder) else {
-            let message = "begin the row with a folder of sources, such as `crates/log/src`";
+            let message = "begin the row with a source folder, such as `crates/log/src`";
             findings.push(Finding::error(architecture::FILE, row.line, RULE, message));
             continue;
         };
@@ -41,7 +43,8 @@ pub fn check(architecture: &str, files: &[(String, String)], findings: &mut Vec<
         for (floor, modules) in row.cell(1).split('>').enumerate() {
             for module in quoted(modules) {
                 if floor_of.insert(module, floor).is_some() {
-                    let message = format!("`{module}` of {folder} is listed twice: leave it on one floor");
+                    let message =
+                        format!("`{module}` of {folder} is listed twice: keep it in only one layer");
                     findings.push(Finding::error(architecture::FILE, row.line, RULE, message));
                 }
             }
@@ -51,7 +54,7 @@ pub fn check(architecture: &str, files: &[(String, String)], findings: &mut Vec<
     }
 }
 
-/// Checks the folder whose path from the crate's root is `below`.
+/// Checks the folder whose path from the crate root is `folder_path`.
 fn check_folder(floors: &Floors<'_>, below: &[String], sources: &[Source<'_>], findings: &mut Vec<Finding>) {
     let inside: Vec<(&str, &Source<'_>)> = sources
         .iter()
@@ -70,15 +73,16 @@ fn check_folder(floors: &Floors<'_>, below: &[String], sources: &[Source<'_>], f
             let message = match floors.floor_of.get(target) {
                 Some(below) if below > floor => continue,
                 Some(same) if same == floor => format!(
-                    "`{module}` imports from `{target}`, which shares its floor: put `{target}` on a lower one, or what \
-                     both need"
+                    "`{module}` imports from `{target}`, which is in the same layer: move `{target}`, \
+                     or the code that both need, to a lower layer"
                 ),
                 Some(_) => format!(
-                    "`{module}` imports from `{target}`, which lies above it: move what both need to a floor below, or \
-                     hand it in"
+                    "`{module}` imports from `{target}`, which is in a higher layer: move the code \
+                     that both need to a lower layer, or pass it in"
                 ),
                 None => format!(
-                    "`{target}` comes from the root of {}, above all floors: name the module that has it, or give it one",
+                    "`{target}` comes from the root of {}, which is above all layers: import it from \
+                     the module that defines it, or move it into a module",
                     floors.folder
                 ),
             };
@@ -89,27 +93,28 @@ fn check_folder(floors: &Floors<'_>, below: &[String], sources: &[Source<'_>], f
     }
 }
 
-/// Checks that the row lists the modules that there are.
+/// Checks that the row lists exactly the modules that exist.
 fn check_names(floors: &Floors<'_>, modules: &BTreeSet<&str>, findings: &mut Vec<Finding>) {
     let folder = floors.folder;
     for module in modules.iter().filter(|module| !floors.floor_of.contains_key(*module)) {
-        let message = format!("`{module}` of {folder} has no floor: put it above all that it imports from");
+        let message =
+            format!("`{module}` of {folder} has no layer: list it above every module that it imports from");
         findings.push(Finding::error(architecture::FILE, floors.line, RULE, message));
     }
     for module in floors.floor_of.keys().filter(|module| !modules.contains(*module)) {
-        let message = format!("{folder} has no module `{module}`: take it out of the row");
+        let message = format!("{folder} has no module `{module}`: remove it from the row");
         findings.push(Finding::error(architecture::FILE, floors.line, RULE, message));
     }
 }
 
-/// The crate's root (`crates/log/src`), and the way from there down to `folder`.
+/// Splits `folder` into the crate root (such as `crates/log/src`) and the path segments after it.
 fn split_at_src(folder: &str) -> Option<(&str, Vec<String>)> {
     let end = folder.find("/src")? + "/src".len();
     let below = folder[end..].split('/').filter(|name| !name.is_empty()).map(str::to_owned).collect();
     Some((&folder[..end], below))
 }
 
-/// The files of a crate that are no tests.
+/// The source files of a crate, excluding tests.
 fn sources<'a>(root: &str, files: &'a [(String, String)]) -> Vec<Source<'a>> {
     let mut sources = Vec::new();
     let mut test_modules = Vec::new();
@@ -139,7 +144,7 @@ fn module_of(path: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    const ROW: &str = "## Code map\n### Floors\n| in | from the top down |\n|---|---|\n";
+    const ROW: &str = "## Code map\n### Layers\n| in | from the top down |\n|---|---|\n";
 
     fn found(row: &str, files: &[(&str, &str)]) -> Vec<String> {
         let files: Vec<(String, String)> =
@@ -150,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn imports_run_down() {
+    fn imports_must_point_to_lower_layers() {
         let row = "| `crates/log/src` | `log` > `view`, `plan` > `segment` |";
         let lib = ("lib.rs", "mod log;\nmod plan;\nmod segment;\nmod view;\npub use log::Log;\n");
         let good = [
@@ -175,16 +180,16 @@ mod tests {
         let begins = [
             "crates/log/src/log.rs:1: `Log` comes from the root of crates/log/src",
             "crates/log/src/log.rs:2: `*` comes from the root",
-            "crates/log/src/plan.rs:1: `plan` imports from `view`, which shares its floor",
-            "crates/log/src/segment/mod.rs:2: `segment` imports from `plan`, which lies above it",
-            "crates/log/src/segment/deep/inside.rs:1: `segment` imports from `log`, which lies above it",
+            "crates/log/src/plan.rs:1: `plan` imports from `view`, which is in the same layer",
+            "crates/log/src/segment/mod.rs:2: `segment` imports from `plan`, which is in a higher layer",
+            "crates/log/src/segment/deep/inside.rs:1: `segment` imports from `log`, which is in a higher layer",
         ];
         assert_eq!(found.len(), begins.len(), "{found:#?}");
         assert!(found.iter().zip(begins).all(|(found, begin)| found.starts_with(begin)), "{found:#?}");
     }
 
     #[test]
-    fn a_folder_inside_a_crate_has_its_own_floors() {
+    fn folder_inside_a_crate_has_its_own_layers() {
         let row = "| `crates/log/src/cleaner` | `swap` > `filter` |";
         let files = [
             ("lib.rs", ""),
@@ -195,7 +200,7 @@ mod tests {
         ];
         let found = found(row, &files);
         assert_eq!(found.len(), 3, "{found:#?}");
-        assert!(found[0].contains("`swap`, which lies above"));
+        assert!(found[0].contains("`swap`, which is in a higher layer"));
         assert!(found[1].contains("`Problem` comes from the root of crates/log/src/cleaner"));
         assert!(found[2].contains("`*` comes from the root"));
     }
@@ -205,20 +210,20 @@ mod tests {
         let files = [("lib.rs", ""), ("a.rs", ""), ("b.rs", "")];
         let found = found("| `crates/log/src` | `a` > `gone` > `a` |", &files);
         let expected = [
-            "ARCHITECTURE.md:5: `a` of crates/log/src is listed twice: leave it on one floor",
-            "ARCHITECTURE.md:5: `b` of crates/log/src has no floor: put it above all that it imports from",
-            "ARCHITECTURE.md:5: crates/log/src has no module `gone`: take it out of the row",
+            "ARCHITECTURE.md:5: `a` of crates/log/src is listed twice: keep it in only one layer",
+            "ARCHITECTURE.md:5: `b` of crates/log/src has no layer: list it above every module that it imports from",
+            "ARCHITECTURE.md:5: crates/log/src has no module `gone`: remove it from the row",
         ];
         assert_eq!(found, expected);
     }
 
     #[test]
-    fn a_row_without_a_folder_is_found() {
+    fn row_without_a_folder_is_reported() {
         assert!(found("| log | `a` |", &[])[0].contains("begin the row"));
     }
 
     #[test]
-    fn tests_need_no_floor_and_keep_none() {
+    fn tests_are_exempt_from_layering() {
         let files = [
             ("lib.rs", "mod a;\n#[cfg(test)]\nmod stress;\nmod crash_tests;\n"),
             ("a/mod.rs", "#[cfg(test)]\nmod checks;\n#[cfg(test)]\nmod more { use crate::Log; }\n"),

@@ -1,29 +1,30 @@
-//! Which paths of its own crate a source file names, in `use` and in code; tests aside.
+//! Finds the paths into its own crate that a source file refers to, both in `use` statements and in code.
+//! Test code is skipped.
 //!
-//! Like [`code`](super::code) a scanner, not a parser: a path is what begins with `crate::` or `super::`. Macros are
-//! read as they are written, not as they expand.
+//! Like [`code`](super::code), this is a scanner rather than a parser. A path is anything that starts with
+//! `crate::` or `super::`. Macros are read as written, without expanding them.
 
 use super::code::Code;
 
-/// What one file names and declares.
+/// The imports and test modules of one file.
 #[derive(Default)]
 pub struct Imports {
     /// Paths into the crate.
     pub paths: Vec<Import>,
-    /// Modules declared for tests only, as paths from the crate's root.
+    /// The test-only modules that the file declares, as paths from the crate root.
     pub test_modules: Vec<Vec<String>>,
 }
 
 /// One path into the crate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
-    /// The line it ends on, from 1.
+    /// The line on which the path ends, starting at 1.
     pub line: usize,
-    /// Its segments from the crate's root; the last one is `*` for everything.
+    /// The path's segments from the crate root. The last one is `*` for a glob import.
     pub path: Vec<String>,
 }
 
-/// Reads the file of `module`, the path from the crate's root.
+/// Scans the source of `module`, which is given as its path from the crate root.
 pub fn read(module: &[String], source: &str) -> Imports {
     let code = Code::of(source);
     let tokens = code.code.iter().enumerate().flat_map(|(index, line)| tokens(index + 1, line)).collect();
@@ -38,7 +39,7 @@ struct Token<'a> {
     text: &'a str,
 }
 
-/// Words, `::`, and every other character by itself.
+/// Splits a line into words, `::` and single other characters.
 fn tokens(line: usize, text: &str) -> Vec<Token<'_>> {
     let mut out = Vec::new();
     let mut rest = text.trim_start();
@@ -62,9 +63,9 @@ fn is_word(c: char) -> bool {
 struct Reader<'a> {
     tokens: Vec<Token<'a>>,
     at: usize,
-    /// Where the code at `at` lies, inline modules included.
+    /// The module that contains `position`, including inline modules.
     module: Vec<String>,
-    /// How many braces are open in each inline module that `at` lies in.
+    /// The number of open braces in each inline module that contains `position`.
     inline: Vec<usize>,
     found: Imports,
 }
@@ -95,13 +96,13 @@ impl Reader<'_> {
         expected.iter().enumerate().all(|(ahead, text)| self.text(ahead) == *text)
     }
 
-    /// `#[cfg(test)]` or `#[cfg(all(test, …))]`.
+    /// Whether the next tokens are `#[cfg(test)]` or `#[cfg(all(test, …))]`.
     fn is_test_attribute(&self) -> bool {
         self.texts(&["#", "[", "cfg", "(", "test", ")"])
             || self.texts(&["#", "[", "cfg", "(", "all", "(", "test", ","])
     }
 
-    /// `pub(in crate::…)` opens a door and walks through none.
+    /// Whether the path is part of `pub(in crate::…)`, which sets visibility and imports nothing.
     fn is_visibility(&self) -> bool {
         self.at >= 3
             && ["pub", "(", "in"].iter().zip(&self.tokens[self.at - 3..]).all(|(text, t)| t.text == *text)
@@ -133,7 +134,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Goes behind the item at `at`, its attributes included, and notes it if it is a module in a file of its own.
+    /// Skips the item at `position`, including its attributes. If the item declares a module in its own file,
+    /// records it as a test module.
     fn skip_item(&mut self) {
         while self.text(0) == "#" {
             self.at += 1;
@@ -153,7 +155,7 @@ impl Reader<'_> {
         let ends_with_a_brace = !matches!(self.text(0), "use" | "let" | "static" | "type");
         while self.at < self.tokens.len() {
             match self.text(0) {
-                // The end of what the item stands in.
+                // The enclosing block ends here.
                 "}" | ")" | "]" => return,
                 ";" => {
                     self.at += 1;
@@ -166,7 +168,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Goes behind the bracket that closes the one at `at`.
+    /// Skips past the bracket that closes the one at `position`.
     fn skip_brackets(&mut self) {
         let mut depth = 0_usize;
         while self.at < self.tokens.len() {
@@ -182,7 +184,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Notes the path at `at`, or every path of a group in braces.
+    /// Records the path at `position`, or every path of a group in braces.
     fn tree(&mut self, prefix: &[String]) {
         let mut path = prefix.to_vec();
         loop {
@@ -200,7 +202,7 @@ impl Reader<'_> {
                 }
                 "*" => path.push("*".to_owned()),
                 text if text.starts_with(is_word) => path.push(text.to_owned()),
-                // The `<` of `path::<T>`, or what cannot stand here: the path ends before it.
+                // The path ends before the `<` of `path::<T>`, and before any unexpected token.
                 _ => {
                     self.note(path);
                     self.at += usize::from(self.text(0) != "," && self.text(0) != "}");
@@ -244,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_name_a_path_is_read() {
+    fn every_form_of_path_is_found() {
         let source = "use crate::image::{self, delta::{A as B, C},\n    D};\npub use super::value::*;\npub(crate) use super::super::record as r;\nuse std::fmt;\n";
         let expected = [
             "1:image",
@@ -264,19 +266,19 @@ mod tests {
     }
 
     #[test]
-    fn prose_and_visibility_name_nothing() {
+    fn comments_strings_and_visibility_are_not_imports() {
         assert!(of("//! [`crate::a`]\npub(in crate::a) fn f() { g(\"crate::b\") } // super::c\n").is_empty());
         assert!(of("pub(crate) fn f() {}\npub(super) struct S { a: u8 }\n").is_empty());
     }
 
     #[test]
-    fn an_inline_module_is_one_step_deeper() {
+    fn inline_module_adds_a_path_segment() {
         let source = "mod a {\n    fn f() { g() }\n    use super::super::value;\n}\nuse super::value;\n";
         assert_eq!(of(source), ["3:config::value", "5:config::value"]);
     }
 
     #[test]
-    fn tests_are_free() {
+    fn test_code_is_skipped() {
         let source = "#[cfg(test)]\nuse crate::{a, b::{c}};\n#[cfg(test)]\n#[allow(x)]\npub(crate) fn f<A, B>() { crate::c() }\n#[cfg(all(test, target_os = \"linux\"))]\nmod tests {\n    use crate::d;\n}\nuse crate::e;\n";
         assert_eq!(of(source), ["10:e"]);
         let found = read(&["a".to_owned()], "#[cfg(test)]\npub(crate) mod stress;\nmod b;\nuse crate::c;\n");

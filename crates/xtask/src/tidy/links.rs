@@ -1,11 +1,11 @@
-//! Relative links in Markdown lead to a file of the repository.
+//! Checks that relative links in Markdown point to files in the repository.
 //!
-//! Only the file is checked, not the heading behind `#`; outside links are left alone.
+//! Only the file is checked, not the heading after `#`. External links are ignored.
 
 use super::Finding;
 use std::path::{Component, Path, PathBuf};
 
-/// Checks the links of one Markdown file; `exists` answers for paths relative to the workspace.
+/// Checks the links of one Markdown file. `exists` is called with paths relative to the workspace.
 pub fn check(path: &str, text: &str, exists: impl Fn(&Path) -> bool, findings: &mut Vec<Finding>) {
     let folder = Path::new(path).parent().unwrap_or(Path::new(""));
     let mut in_code = false;
@@ -29,7 +29,7 @@ pub fn check(path: &str, text: &str, exists: impl Fn(&Path) -> bool, findings: &
     }
 }
 
-/// What stands in the parentheses of `[text](target)`.
+/// The targets of the `[text](target)` links in a line.
 fn targets(line: &str) -> impl Iterator<Item = &str> {
     line.split("](").skip(1).filter_map(|rest| rest.split_once(')').map(|(target, _)| target.trim()))
 }
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dead_link_is_found() {
+    fn dead_link_is_reported() {
         let text = "[a](operations.md) [b](../README.md#x)\n[gone](gone.md) [out](https://example.org) [here](#here)\n```\n[c](d)\n```\n";
         let mut findings = Vec::new();
         let exists =

@@ -1,19 +1,20 @@
-//! Rules about one source file: header, length, name, purity, leftovers, `unsafe`, `allow` with a reason.
+//! Rules for a single source file: its header, length and name, purity, unfinished work, `unsafe`, and
+//! reasons for `allow`.
 //!
-//! Text rules only: what the compiler or clippy can check is left to them.
+//! These rules only inspect text. Anything that the compiler or clippy can check is left to them.
 
 use super::code::{Code, names};
 use super::{Finding, crate_of};
 
-/// Past this many lines a file holds two concepts.
+/// A file with more lines than this is an error, because it probably covers more than one concept.
 const FILE_LINES_MAX: usize = 800;
-/// Past this many lines a file is listed, as a reminder.
+/// A file with more lines than this gets a warning.
 const FILE_LINES_LONG: usize = 500;
 
-/// Crates (folders under `crates/`) without I/O, clock, threads or randomness of their own.
+/// The crates (folders under `crates/`) that must not use I/O, clocks, threads or randomness directly.
 const PURE: &[&str] = &["cluster", "coordinator", "quorum", "schema", "security"];
 
-/// The same within a crate that has its shell too.
+/// Folders with the same restriction, in crates that do I/O elsewhere.
 const PURE_FOLDERS: &[&str] = &[
     "crates/client/src/config/",
     "crates/client/src/core/",
@@ -21,34 +22,34 @@ const PURE_FOLDERS: &[&str] = &[
     "crates/registry/src/state/",
 ];
 
-/// What a pure crate may not name, and what it does instead.
+/// The names that pure code must not use, each with advice on what to do instead.
 const IMPURE: &[(&str, &str)] = &[
-    ("tokio", "a pure crate knows no runtime: return a decision, let the host act on it"),
-    ("std::fs", "a pure crate opens no file: take bytes, return bytes"),
-    ("std::net", "a pure crate knows no socket"),
-    ("std::thread", "a pure crate starts no thread"),
-    ("std::env", "a pure crate reads no environment: take settings as arguments"),
+    ("tokio", "do not use a runtime; return a decision and let the host act on it"),
+    ("std::fs", "do not open files; take and return bytes"),
+    ("std::net", "do not use sockets"),
+    ("std::thread", "do not start threads"),
+    ("std::env", "do not read the environment; take settings as arguments"),
     ("SystemTime", "take WallMs as an argument"),
     ("Instant", "take MonoMs as an argument"),
     ("rand", "take a seed or a seeded generator as an argument"),
     ("getrandom", "take a seed or a seeded generator as an argument"),
     ("RandomState", "use BTreeMap or imbl's ordered maps"),
-    ("HashMap", "use BTreeMap or imbl's ordered maps: iteration order must repeat"),
-    ("HashSet", "use BTreeSet or imbl's ordered sets: iteration order must repeat"),
+    ("HashMap", "use BTreeMap or imbl's ordered maps, because iteration order must be deterministic"),
+    ("HashSet", "use BTreeSet or imbl's ordered sets, because iteration order must be deterministic"),
 ];
 
-/// Path prefixes where a system call needs `unsafe`.
+/// The path prefixes in which `unsafe` is allowed, because they make system calls.
 const UNSAFE_ALLOWED: &[&str] =
     &["crates/cli/src/memory.rs", "crates/log/src/disk", "crates/host/src", "experiments/flush/src"];
 
-/// File names that say nothing about what is inside.
+/// File names that say nothing about the contents.
 const VAGUE_NAMES: &[&str] =
     &["utils.rs", "util.rs", "helpers.rs", "helper.rs", "common.rs", "misc.rs", "stuff.rs"];
 
 /// Macros that mark unfinished work.
 const LEFTOVERS: &[&str] = &["todo!(", "unimplemented!(", "dbg!("];
 
-/// Applies every rule to one `.rs` file; `path` is relative to the workspace, with `/`.
+/// Applies every rule to one `.rs` file. `path` is relative to the workspace and uses `/` as its separator.
 pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
     let code = Code::of(text);
     header(path, &code, findings);
@@ -66,7 +67,8 @@ fn header(path: &str, code: &Code, findings: &mut Vec<Finding>) {
             path,
             1,
             "header",
-            "begin with `//!`: what it is, what it does not do, invariants",
+            "start the file with a `//!` comment that says what it is, what it does not do, and its \
+             invariants",
         ));
     }
 }
@@ -74,14 +76,15 @@ fn header(path: &str, code: &Code, findings: &mut Vec<Finding>) {
 fn length(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     let lines = code.raw.len();
     if lines > FILE_LINES_MAX {
-        let message = format!("{lines} lines, at most {FILE_LINES_MAX}: look for the two concepts in it");
+        let message =
+            format!("{lines} lines exceed the limit of {FILE_LINES_MAX}: split the file by concept");
         findings.push(Finding::error(path, lines, "length", message));
     } else if lines > FILE_LINES_LONG {
         findings.push(Finding::warning(
             path,
             lines,
             "length",
-            format!("{lines} lines; about {FILE_LINES_LONG} is a sitting"),
+            format!("{lines} lines; aim for about {FILE_LINES_LONG}"),
         ));
     }
 }
@@ -89,7 +92,7 @@ fn length(path: &str, code: &Code, findings: &mut Vec<Finding>) {
 fn file_name(path: &str, findings: &mut Vec<Finding>) {
     let name = path.rsplit('/').next().unwrap_or(path);
     if VAGUE_NAMES.contains(&name) {
-        findings.push(Finding::error(path, 1, "name", "name the file after the one concept it holds"));
+        findings.push(Finding::error(path, 1, "name", "name the file after the concept that it implements"));
     }
     let stem = name.trim_end_matches(".rs");
     if !stem.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_') {
@@ -124,7 +127,7 @@ fn leftovers(path: &str, code: &Code, findings: &mut Vec<Finding>) {
                 path,
                 index + 1,
                 "markup",
-                "no text becomes HTML: build it with `html!`".to_owned(),
+                "do not treat text as HTML: build markup with `html!`".to_owned(),
             ));
         }
         for leftover in LEFTOVERS {
@@ -145,15 +148,15 @@ fn unsafety(path: &str, code: &Code, findings: &mut Vec<Finding>) {
             continue;
         }
         if !UNSAFE_ALLOWED.iter().any(|prefix| path.starts_with(prefix)) {
-            let message =
-                "unsafe belongs to the modules that make system calls (list in xtask's tidy/source.rs)";
+            let message = "unsafe is allowed only in the modules that make system calls (listed in xtask's \
+                 tidy/source.rs)";
             findings.push(Finding::error(path, index + 1, "unsafe", message));
         } else if !has_comment_above(&code.raw, index, "SAFETY:") {
             findings.push(Finding::error(
                 path,
                 index + 1,
                 "unsafe",
-                "say why it is sound: `// SAFETY: …` above",
+                "explain why this is sound in a `// SAFETY: …` comment above it",
             ));
         }
     }
@@ -167,7 +170,8 @@ fn allows(path: &str, code: &Code, findings: &mut Vec<Finding>) {
         let attribute = code.code[index..code.code.len().min(index + 4)].join(" ");
         let attribute = attribute.split(']').next().unwrap_or_default();
         if !attribute.contains("reason =") {
-            let message = "say why the rule of clippy.toml does not hold here: `allow(…, reason = \"…\")`";
+            let message =
+                "explain why the rule in clippy.toml does not apply here: `allow(…, reason = \"…\")`";
             findings.push(Finding::error(path, index + 1, "allow", message));
         }
     }
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_needs_its_place_and_its_comment() {
+    fn unsafe_needs_an_allowed_module_and_a_safety_comment() {
         let bare = "//! x\nfn a() { unsafe { b() } }\n";
         let reasoned = "//! x\n// SAFETY: b has no preconditions.\nfn a() { unsafe { b() } }\n";
         assert_eq!(rules("crates/cluster/src/a.rs", reasoned), ["3:unsafe"]);

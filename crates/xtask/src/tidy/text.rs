@@ -1,8 +1,10 @@
-//! Rules about every text file of the repository: no machine's private paths, no half-resolved merge.
+//! Rules for every text file in the repository: no machine-specific paths, no merge conflict markers, and a
+//! final newline.
 
 use super::Finding;
 
-/// Beginnings of paths that exist on one person's machine only. Spelled in halves, so that this file passes.
+/// Prefixes of paths that exist only on one person's machine. Each is split in two so that this file passes
+/// the check.
 const PRIVATE_PATHS: &[&str] = &[
     concat!("/ro", "ot/"),
     concat!("/ho", "me/"),
@@ -11,18 +13,18 @@ const PRIVATE_PATHS: &[&str] = &[
     concat!("/tmp/", "wt/"),
 ];
 
-/// Applies the rules to one file; `path` is relative to the workspace.
+/// Applies the rules to one file. `path` is relative to the workspace.
 pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
     for (index, line) in text.lines().enumerate() {
         for private in PRIVATE_PATHS {
             if begins_a_path(line, private) {
                 let message =
-                    format!("`{private}` exists on one machine only: use a relative or temporary path");
+                    format!("`{private}` is specific to one machine: use a relative or temporary path");
                 findings.push(Finding::error(path, index + 1, "path", message));
             }
         }
         if line.starts_with(concat!("<<<<", "<<< ")) || line.starts_with(concat!(">>>>", ">>> ")) {
-            findings.push(Finding::error(path, index + 1, "merge", "finish the merge"));
+            findings.push(Finding::error(path, index + 1, "merge", "resolve the merge conflict"));
         }
     }
     if !text.is_empty() && !text.ends_with('\n') {
@@ -30,7 +32,8 @@ pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Not in the middle of a longer path: a folder of the project may have the same name.
+/// Whether `private` occurs at the start of a path. A match inside a longer path does not count, because a
+/// project folder may have the same name.
 fn begins_a_path(line: &str, private: &str) -> bool {
     line.match_indices(private).any(|(at, _)| {
         !line[..at].chars().next_back().is_some_and(|c| c.is_alphanumeric() || "_-.}".contains(c))
@@ -55,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_merge_and_a_missing_newline_are_found() {
+    fn conflict_marker_and_missing_newline_are_reported() {
         assert_eq!(rules(concat!("<<<<", "<<< main\n")), ["merge"]);
         assert_eq!(rules("a"), ["newline"]);
         assert!(rules("").is_empty());

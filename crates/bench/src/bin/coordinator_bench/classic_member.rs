@@ -1,4 +1,4 @@
-//! A member of a classic group: what a consumer sends, without the consumer.
+//! A member of a classic group. It sends the group requests that a consumer would send, but consumes nothing.
 
 use std::ops::Range;
 
@@ -19,14 +19,14 @@ use super::connection::{Connection, expect_success, is_coordinator_coming};
 const JOIN_VERSION: i16 = 9;
 const SYNC_VERSION: i16 = 5;
 const HEARTBEAT_VERSION: i16 = 4;
-/// Of the bytes that members tell each other.
+/// The version of the subscriptions and assignments that members exchange.
 const CONSUMER_PROTOCOL_VERSION: i16 = 3;
 const PROTOCOL: &str = "range";
 const PROTOCOL_TYPE: &str = "consumer";
 /// A consumer's `max.poll.interval.ms`.
 const REBALANCE_TIMEOUT_MS: i32 = 300_000;
 
-/// Knows what the coordinator told it.
+/// A member's state, as assigned by the coordinator.
 pub struct Member {
     pub member_id: WireStr,
     pub generation_id: i32,
@@ -35,9 +35,9 @@ pub struct Member {
     session_timeout_ms: i32,
 }
 
-/// What a join came to.
+/// The result of a join.
 pub struct Joined {
-    /// Everybody, if this member leads.
+    /// All members of the group, if this member is the leader.
     pub members: Vec<JoinGroupResponseMember>,
     pub is_leader: bool,
 }
@@ -53,7 +53,7 @@ impl Member {
         }
     }
 
-    /// Asks for a member id, which comes at once.
+    /// Requests a member id, which the coordinator returns immediately.
     pub async fn introduce(&mut self, connection: &Connection) -> Result<()> {
         loop {
             let answer = self.call_join(connection).await?;
@@ -62,14 +62,14 @@ impl Member {
                 continue;
             }
             if answer.error_code != ErrorCode::MemberIdRequired.code() {
-                expect_success("ask for a member id", answer.error_code)?;
+                expect_success("request a member id", answer.error_code)?;
             }
             self.member_id = answer.member_id;
             return Ok(());
         }
     }
 
-    /// Joins; the answer comes when the others have joined, too.
+    /// Joins the group. The response arrives once the other members have joined too.
     pub async fn join(&mut self, connection: &Connection) -> Result<Joined> {
         let answer = self.call_join(connection).await?;
         expect_success("join a group", answer.error_code)?;
@@ -101,7 +101,8 @@ impl Member {
         Ok(connection.call(&request, JOIN_VERSION).await?)
     }
 
-    /// Waits for the assignment, which the leader hands in here. False if the group rebalances again.
+    /// Waits for the assignment. The leader computes it and sends it in this request. Returns `false` if the
+    /// group is rebalancing again.
     pub async fn sync(
         &self,
         connection: &Connection,
@@ -126,7 +127,7 @@ impl Member {
         stays("sync a group", answer.error_code)
     }
 
-    /// False if the group rebalances.
+    /// Sends a heartbeat. Returns `false` if the group is rebalancing.
     pub async fn heartbeat(&self, connection: &Connection) -> Result<bool> {
         let request = HeartbeatRequest {
             group_id: self.group_id.clone(),
@@ -148,7 +149,7 @@ fn stays(what: &str, code: i16) -> Result<bool> {
     Ok(true)
 }
 
-/// Consecutive partitions for each.
+/// Assigns a range of consecutive partitions to each member.
 fn assign(
     topic: &str,
     members: &[JoinGroupResponseMember],

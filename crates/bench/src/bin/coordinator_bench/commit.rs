@@ -1,4 +1,4 @@
-//! OffsetCommit at depth, by clients that are no members.
+//! The `commit` workload: pipelined OffsetCommit requests from clients that are not group members.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,25 +17,25 @@ use super::connection::{Connection, connect, expect_success, is_coordinator_comi
 use super::topics;
 use klamm_bench::usage::Sample;
 
-/// The newest that has topics by name: also what librdkafka sends.
+/// The latest version that identifies topics by name, which is also what librdkafka sends.
 const VERSION: i16 = 9;
 
 #[derive(Args)]
 pub struct Options {
     #[command(flatten)]
     broker: Broker,
-    /// Groups that commit in turn.
+    /// The number of groups, which commit in turn.
     #[arg(long, default_value_t = 1000)]
     groups: usize,
-    /// Partitions in each request.
+    /// The number of partitions in each request.
     #[arg(long, default_value_t = 1)]
     partitions: i32,
     #[arg(long, default_value_t = 64)]
     connections: usize,
-    /// Requests in flight on each connection.
+    /// The number of requests in flight on each connection.
     #[arg(long, default_value_t = 1)]
     depth: usize,
-    /// Measured, after two seconds that are not.
+    /// How long to measure, after a warm-up of two seconds.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     #[arg(long, default_value = "coordinator-bench-commit")]
@@ -79,8 +79,8 @@ pub async fn run(options: Options) -> Result<()> {
     let count = latencies.len();
     let at = |share: f64| latencies[((count - 1) as f64 * share) as usize].as_micros();
     println!(
-        "commit: {count} requests of {} partitions in {:.1} s: {:.0} requests/s, \
-         broker CPU {:.2} us a request ({:.0} % of a core), p50 {} us, p99 {} us",
+        "commit: {count} requests of {} partitions in {:.1} s: {:.0} requests/s, broker CPU {:.2} us \
+         per request ({:.0} % of a core), p50 {} us, p99 {} us",
         options.partitions,
         wall.as_secs_f64(),
         count as f64 / wall.as_secs_f64(),
@@ -92,7 +92,7 @@ pub async fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Every group commits once, however long its coordinator needs to come.
+/// Commits once for every group, waiting as long as its coordinator takes to become available.
 pub async fn once_each(
     address: SocketAddr,
     topic: &str,
@@ -122,7 +122,7 @@ pub async fn once_each(
     Ok(())
 }
 
-/// False while the coordinator is coming.
+/// Returns `false` while the coordinator is not ready.
 async fn try_commit(connection: &Connection, request: &OffsetCommitRequest) -> Result<bool> {
     let answer = connection.call(request, VERSION).await?;
     for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
@@ -134,7 +134,7 @@ async fn try_commit(connection: &Connection, request: &OffsetCommitRequest) -> R
     Ok(true)
 }
 
-/// A commit without a group: that is put in.
+/// Builds a commit request. The caller fills in the group id.
 fn request(topic: &str, partition_count: i32) -> OffsetCommitRequest {
     let partition = |index| OffsetCommitRequestPartition {
         partition_index: index,
@@ -165,7 +165,8 @@ struct Client {
 }
 
 impl Client {
-    /// Keeps `depth` requests in flight; what was answered between `from` and `until` counts.
+    /// Keeps `depth` requests in flight, and records the latency of the responses that arrive between `from`
+    /// and `until`.
     async fn commit(&mut self, depth: usize, from: Instant, until: Instant) -> Result<()> {
         let mut in_flight = std::collections::VecDeque::with_capacity(depth);
         loop {

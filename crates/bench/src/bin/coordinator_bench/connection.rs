@@ -1,4 +1,4 @@
-//! Connections of this bench, and what the codes in their answers mean to it.
+//! Opens this benchmark's connections and interprets the error codes in responses.
 
 use std::net::SocketAddr;
 
@@ -7,13 +7,13 @@ use klamm_client::Bootstrap;
 pub use klamm_client::wire::Connection;
 use klamm_protocol::error_code::ErrorCode;
 
-/// One that waits as long as a JoinGroup may take, and stays open while it is idle.
+/// Opens a connection that waits as long as a JoinGroup can take, and stays open while idle.
 pub async fn connect(address: SocketAddr) -> Result<Connection> {
     let to = Bootstrap::from(address).set("client.id", "coordinator_bench");
     Ok(Connection::open(to.set("request.timeout.ms", i32::MAX).set("connections.max.idle.ms", -1)).await?)
 }
 
-/// An error but for NONE.
+/// Returns an error unless `code` is `NONE`.
 pub fn expect_success(what: &str, code: i16) -> Result<()> {
     match ErrorCode::from_code(code) {
         Some(ErrorCode::None) => Ok(()),
@@ -22,7 +22,8 @@ pub fn expect_success(what: &str, code: i16) -> Result<()> {
     }
 }
 
-/// Not there yet, but soon: the topic of offsets is being created, or its partition loaded.
+/// Whether the coordinator will be available soon, because the offsets topic is being created or its
+/// partition is loading.
 pub fn is_coordinator_coming(code: i16) -> bool {
     matches!(
         ErrorCode::from_code(code),

@@ -1,5 +1,5 @@
-//! A member of a consumer group (KIP-848), as consumers are: what it is assigned it has at once, and what it has it tells
-//! in the next heartbeat.
+//! A member of a consumer group (KIP-848). It takes ownership of an assignment immediately, and reports the
+//! partitions that it owns in the next heartbeat.
 
 use anyhow::Result;
 use klamm_protocol::ids::Uuid;
@@ -16,21 +16,21 @@ const REBALANCE_TIMEOUT_MS: i32 = 300_000;
 
 pub struct ConsumerMember {
     topic_id: Uuid,
-    /// What it says next.
+    /// The next heartbeat request.
     request: ConsumerGroupHeartbeatRequest,
     pub owned: Vec<i32>,
 }
 
-/// What a heartbeat brought.
+/// The result of a heartbeat.
 pub struct Beat {
     pub epoch: i32,
-    /// An assignment, which is acknowledged at once.
+    /// Whether the response contained an assignment, which is acknowledged immediately.
     pub has_news: bool,
     pub interval_ms: u64,
 }
 
 impl ConsumerMember {
-    /// `member_id`: any text will do; consumers take a UUID.
+    /// Creates a member. `member_id` can be any string, although real consumers use a UUID.
     pub fn new(group_id: WireStr, member_id: String, topic: &str, topic_id: Uuid) -> Self {
         let request = ConsumerGroupHeartbeatRequest {
             group_id,
@@ -48,7 +48,7 @@ impl ConsumerMember {
         self.request.member_epoch
     }
 
-    /// `None` while the coordinator is coming.
+    /// Sends a heartbeat. Returns `None` while the coordinator is not ready.
     pub async fn heartbeat(&mut self, connection: &Connection) -> Result<Option<Beat>> {
         let answer = connection.call(&self.request, VERSION).await?;
         if is_coordinator_coming(answer.error_code) {
@@ -56,9 +56,11 @@ impl ConsumerMember {
         }
         expect_success("heartbeat", answer.error_code)?;
         let request = &mut self.request;
-        // What did not change is not said again.
-        (request.member_epoch, request.rebalance_timeout_ms) = (answer.member_epoch, -1);
-        (request.subscribed_topic_names, request.topic_partitions) = (None, None);
+        // Unchanged fields are omitted from later heartbeats.
+        request.member_epoch = answer.member_epoch;
+        request.rebalance_timeout_ms = -1;
+        request.subscribed_topic_names = None;
+        request.topic_partitions = None;
         let has_news = answer.assignment.is_some();
         if let Some(assignment) = answer.assignment {
             self.owned = assignment.topic_partitions.into_iter().flat_map(|topic| topic.partitions).collect();

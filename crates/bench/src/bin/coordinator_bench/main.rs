@@ -1,11 +1,12 @@
-//! Load for coordinators, over the wire, against any broker: how well groups and transactions scale, and what
-//! they cost.
+//! A load generator for the coordinators of any broker. It measures how well groups and transactions scale,
+//! and what they cost.
 //!
-//! `coordinator_bench idle|join|join-consumer|commit|load|transaction --help` says what each measures. It speaks the protocol itself, so
-//! the same requests go to every broker, and one process can be tens of thousands of members. What it deliberately does
-//! not do: judge. It prints what it saw; `docs/performance.md` has the targets and how the brokers are configured.
+//! `coordinator_bench idle|join|join-consumer|commit|load|transaction --help` describes each workload. The
+//! program speaks the protocol directly, so every broker receives the same requests and one process can act
+//! as tens of thousands of members. It prints measurements without judging them. `docs/performance.md` has
+//! the targets and the broker configurations.
 //!
-//! Invariant: an answer that is not what a healthy broker gives ends the run with an error.
+//! Invariant: any response that a healthy broker would not send ends the run with an error.
 
 mod classic_member;
 mod commit;
@@ -23,7 +24,7 @@ use std::net::SocketAddr;
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 
-/// Load for coordinators, over the wire.
+/// Generate load on a broker's group and transaction coordinators.
 #[derive(Parser)]
 #[command(name = "coordinator_bench")]
 struct Arguments {
@@ -33,27 +34,30 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Workload {
-    /// Many groups of either protocol whose members only heartbeat: broker CPU as percent of a core.
+    /// Measure broker CPU, in percent of a core, for many groups of either protocol whose members only
+    /// heartbeat.
     Idle(idle::Options),
-    /// One classic group that all members join at once: time until each has its assignment.
+    /// Measure the time until every member has its assignment when all members join one classic group at
+    /// once.
     Join(join::Options),
-    /// The same by KIP-848: time to the target assignment, and until every member has reached it.
+    /// Like join, but for KIP-848: measure the time until the target assignment exists and until every member
+    /// reaches it.
     JoinConsumer(join_consumer::Options),
-    /// OffsetCommit at depth: requests a second, and broker CPU a request.
+    /// Measure requests per second and broker CPU per request for pipelined OffsetCommit requests.
     Commit(commit::Options),
-    /// Commits many offsets, kills the broker, starts it again: time until every group answers.
+    /// Commit many offsets, kill and restart the broker, and measure the time until every group responds.
     Load(load::Options),
-    /// Transactions of a few records, one after another: how many a second, how long a commit takes, broker CPU.
+    /// Measure throughput, commit latency and broker CPU for consecutive transactions of a few records each.
     Transaction(transaction::Options),
 }
 
-/// Where the broker is.
+/// The broker under test.
 #[derive(Args, Clone)]
 struct Broker {
-    /// Its address.
+    /// The broker's address.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9092")]
     bootstrap: SocketAddr,
-    /// Its process, for the CPU it uses.
+    /// The broker's process id, used to measure its CPU time.
     #[arg(long)]
     pid: u32,
 }
