@@ -1,7 +1,8 @@
 //! The broker's typed configuration.
 //!
-//! Holds what the broker reads today. What topics inherit (`log.*`, `message.max.bytes`, `compression.type`, …) is not
-//! repeated here: `TopicConfig::effective` computes it from `layers`, so that a dynamic change needs no second home.
+//! It holds only the settings that the broker itself reads. Defaults that topics inherit (`log.*`,
+//! `message.max.bytes`, `compression.type` and so on) are not repeated here. `TopicConfig::effective`
+//! computes them from `layers`, so a dynamic change has to be stored in only one place.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -25,57 +26,60 @@ use super::{
     sources::Given,
 };
 
-/// What the broker was told at start.
+/// The configuration with which the broker started.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BrokerConfig {
     /// `node.id`.
     pub node_id: NodeId,
-    /// False for a controller alone, which has no listeners for clients.
+    /// False for a dedicated controller, which has no client listeners.
     pub is_broker: bool,
-    /// The controllers of a cluster of several nodes; `None`: this one is its own.
+    /// The controller quorum of a multi-node cluster, or `None` if this node is its own controller.
     pub controller_quorum: Option<ControllerQuorum>,
     /// The only entry of `controller.quorum.bootstrap.servers` on a node that is its own controller. It must be this node.
     pub sole_controller: Option<HostPort>,
-    /// The environment's `CLUSTER_ID`, for a directory that belongs to no cluster yet.
+    /// The `CLUSTER_ID` environment variable. It is used for a directory that does not belong to a cluster
+    /// yet.
     pub cluster_id: Option<String>,
-    /// `log.dirs`, else `log.dir`.
+    /// `log.dirs`, or `log.dir` if that is not set.
     pub log_dirs: Vec<PathBuf>,
-    /// `metadata.log.dir`; one of them, or a directory of its own.
+    /// `metadata.log.dir`: either one of the log directories or a separate directory.
     pub metadata_log_dir: PathBuf,
     /// The listeners to open.
     pub listeners: Vec<Listener>,
-    /// The listeners named in `controller.listener.names`: opened by a controller beside others, never told to clients.
+    /// The listeners in `controller.listener.names`. A controller in a multi-node cluster opens them. They
+    /// are never advertised to clients.
     pub controller_listeners: Vec<Listener>,
-    /// What each listener speaks that this node opens or connects to.
+    /// The security protocol of each listener that this node opens or connects to.
     pub protocols: BTreeMap<String, SecurityProtocol>,
-    /// By which controllers are reached, if any is named.
+    /// The listener that is used to connect to the controllers, if one is configured.
     pub controller_listener_name: Option<String>,
-    /// `authorizer.class.name` is set: ACLs are checked.
+    /// True if `authorizer.class.name` is set, which enables ACL checks.
     pub has_authorizer: bool,
-    /// The JAAS file that the environment names.
+    /// The JAAS file that is specified in the environment.
     pub jaas_file: Option<PathBuf>,
-    /// The system properties that Java would get, for the placeholders in that file.
+    /// The system properties that a JVM would receive. They fill the placeholders in the JAAS file.
     pub java_properties: BTreeMap<String, String>,
-    /// Without one the keys for OAUTHBEARER come from a file only.
+    /// Fetches OAUTHBEARER keys over HTTP. Without it, the keys can only come from a file.
     pub key_fetcher: Option<KeyFetcher>,
-    /// Users that the start brings.
+    /// The users to create at startup.
     pub first_users: FirstUsers,
-    /// `inter.broker.listener.name`, or the one that stands for it.
+    /// `inter.broker.listener.name`, or the listener that is used if it is not set.
     pub inter_broker_listener_name: String,
-    /// `klamm.http.listener`; `None`: off.
+    /// `klamm.http.listener`, or `None` if HTTP is disabled.
     pub http_listener: Option<HostPort>,
-    /// Nobody asked for that address: another port will do where it is taken.
+    /// True if the HTTP address was not configured. Another port may then be used if the default one is
+    /// taken.
     pub is_http_listener_default: bool,
-    /// `broker.session.timeout.ms`: so long a controller takes a silent broker for alive.
+    /// `broker.session.timeout.ms`: how long a controller considers a broker alive without a heartbeat.
     pub broker_session_timeout_ms: u64,
-    /// `leader.imbalance.check.interval.seconds`: how often leaders return to their preferred brokers; `None` unless
-    /// `auto.leader.rebalance.enable`.
+    /// `leader.imbalance.check.interval.seconds`: how often leadership moves back to the preferred replicas.
+    /// `None` if `auto.leader.rebalance.enable` is false.
     pub leader_balance_interval_ms: Option<u64>,
     /// `unclean.leader.election.interval.ms`.
     pub unclean_leader_election_interval_ms: u64,
     /// `broker.rack`.
     pub broker_rack: Option<String>,
-    /// `num.partitions`: of topics that are created without a number.
+    /// `num.partitions`: the default partition count of new topics.
     pub num_partitions: i32,
     /// `default.replication.factor`.
     pub default_replication_factor: i32,
@@ -83,15 +87,16 @@ pub struct BrokerConfig {
     pub auto_create_topics_enable: bool,
     /// `delete.topic.enable`.
     pub delete_topic_enable: bool,
-    /// `connections.max.idle.ms`; negative: never.
+    /// `connections.max.idle.ms`. A negative value disables the timeout.
     pub connections_max_idle_ms: i64,
-    /// `socket.request.max.bytes`: the largest request.
+    /// `socket.request.max.bytes`: the maximum size of a request.
     pub socket_request_max_bytes: i32,
-    /// `queued.max.request.bytes`: memory for requests over all connections; never unbounded, unlike Kafka's.
+    /// `queued.max.request.bytes`: the memory for requests across all connections. Unlike in Kafka, it is
+    /// never unlimited.
     pub queued_max_request_bytes: i64,
-    /// `klamm.response.max.bytes`: the most memory that answering one request may take.
+    /// `klamm.response.max.bytes`: the maximum memory that the response to one request may use.
     pub response_bytes_max: usize,
-    /// `fetch.max.bytes`: the largest fetch response.
+    /// `fetch.max.bytes`: the maximum size of a fetch response.
     pub fetch_max_bytes: i32,
     /// `klamm.fetch.check.crcs`.
     pub fetch_check_crcs: FetchCheckCrcs,
@@ -101,37 +106,41 @@ pub struct BrokerConfig {
     pub metadata_snapshot_after_bytes: u64,
     /// `log.retention.check.interval.ms`.
     pub log_retention_check_interval_ms: u64,
-    /// `log.initial.task.delay.ms`: after the start, until retention is first looked at.
+    /// `log.initial.task.delay.ms`: the delay between startup and the first retention check.
     pub log_initial_task_delay_ms: u64,
-    /// `offsets.topic.*`: as the topic is created.
+    /// `offsets.topic.*`: the settings with which the topic is created.
     pub offsets_topic: InternalTopicConfig,
-    /// `transaction.state.log.*`: as the topic is created.
+    /// `transaction.state.log.*`: the settings with which the topic is created.
     pub transaction_state_log: InternalTopicConfig,
-    /// `share.coordinator.state.topic.*`: as the topic is created.
+    /// `share.coordinator.state.topic.*`: the settings with which the topic is created.
     pub share_coordinator_state_topic: InternalTopicConfig,
-    /// What was given, as text; dynamic layers are added while running.
+    /// The static configuration as text. Dynamic layers are added at run time.
     pub layers: ConfigLayers,
 }
 
-/// Users of SCRAM that are there before anybody could log in to add them.
+/// SCRAM users that are created at startup, because until they exist no client can authenticate to create
+/// them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FirstUsers {
-    /// Written with the records that found a cluster.
+    /// Written together with the records that bootstrap a new cluster.
     pub of_new_cluster: Vec<ScramChange>,
-    /// Written by a node alone that has no such user, and with `true` over one that it has.
+    /// Written by a standalone node that does not have this user yet. If the flag is true, it also overwrites
+    /// an existing user.
     pub admin: Option<(ScramChange, bool)>,
 }
 
-/// When batches that were checked before are checked again before they are sent.
+/// When the CRCs of already verified batches are checked again before the batches are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FetchCheckCrcs {
-    /// Once they were seen cold: what comes from the disk again may have changed there.
+    /// After the batches were found to be cold, because data that is read from disk again may have been
+    /// corrupted there.
     Cold,
-    /// Each time.
+    /// On every fetch.
     Always,
 }
 
-/// The shape of an internal topic. Factors default to 1, as suits one node.
+/// The settings with which an internal topic is created. Replication factors default to 1, which suits a
+/// single node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InternalTopicConfig {
     /// `….num.partitions`.
@@ -140,27 +149,29 @@ pub struct InternalTopicConfig {
     pub replication_factor: i16,
     /// `….segment.bytes`.
     pub segment_bytes: i32,
-    /// `….min.isr`, where the topic has such a key.
+    /// `….min.isr`, if the topic has such a key.
     pub min_insync_replicas: i32,
 }
 
 impl BrokerConfig {
-    /// `connections.max.idle.ms`, where a negative value means never.
+    /// Returns `connections.max.idle.ms`, or `u64::MAX` if the timeout is disabled.
     pub(crate) fn idle_ms_max(&self) -> u64 {
         u64::try_from(self.connections_max_idle_ms).unwrap_or(u64::MAX)
     }
 
-    /// The memory for the requests of all connections.
+    /// Returns the memory budget for the requests of all connections.
     pub(crate) fn request_memory_bytes(&self) -> usize {
         usize::try_from(self.queued_max_request_bytes).unwrap_or(usize::MAX)
     }
 
-    /// The memory for the responses of all connections. The largest request leaves half of it to others.
+    /// Returns the memory budget for the responses of all connections. The largest single response leaves
+    /// half of it for other requests.
     pub(crate) fn response_memory_bytes(&self) -> usize {
         self.response_bytes_max.saturating_mul(2)
     }
 
-    /// Builds the typed values from given ones that each pass their own check; also warnings.
+    /// Builds the typed configuration from values that have each been validated individually. Also returns
+    /// any warnings.
     pub(super) fn build(
         given: &BTreeMap<String, Given>,
         host_name: Option<&str>,
@@ -179,12 +190,12 @@ impl BrokerConfig {
         let ((listeners, controller_listeners), protocols) = listeners(&read, host_name, place)?;
         let is_voter = matches!(place, Place::Voter | Place::Controller);
         if is_voter && controller_listeners.is_empty() {
-            let problem = "names none, and this node is one of several controllers; add the listener by which \
-                           they reach it";
+            let problem = "is not set, but this node is one of several controllers; set it to the listener that the \
+                 other nodes use to reach this one";
             return Err(("controller.listener.names", problem.to_owned()));
         }
         let controller_quorum = match is_joining {
-            true => Some(ControllerQuorum::read(&read, node_id, place)?),
+            true => Some(ControllerQuorum::parse(&read, node_id, place)?),
             false => check_quorum(&read, node_id).map(|()| None)?,
         };
         warnings.extend(controller_quorum.as_ref().and_then(|quorum| replication_warning(&read, quorum)));
@@ -282,7 +293,7 @@ impl BrokerConfig {
     }
 }
 
-/// Those for clients, and those of the controller.
+/// The client listeners and the controller listeners.
 type Listeners = (Vec<Listener>, Vec<Listener>);
 
 fn listeners(
@@ -313,12 +324,12 @@ fn log_dirs(read: &Reader<'_>) -> Result<Vec<PathBuf>, Problem> {
     };
     let dirs: Vec<PathBuf> = dirs.into_iter().map(PathBuf::from).collect();
     if dirs.is_empty() {
-        return Err((key, "names no directory".to_owned()));
+        return Err((key, "must list at least one directory".to_owned()));
     }
     Ok(dirs)
 }
 
-/// `metadata.log.dir`; without it the first of `log.dirs`, as in Kafka.
+/// Returns `metadata.log.dir`. As in Kafka, it defaults to the first of `log.dirs`.
 fn metadata_log_dir(read: &Reader<'_>, log_dirs: &[PathBuf]) -> PathBuf {
     let given = read.text("metadata.log.dir").filter(|dir| !dir.is_empty());
     given.map_or_else(|| log_dirs[0].clone(), PathBuf::from)
@@ -329,7 +340,9 @@ fn http_listener(read: &Reader<'_>) -> Result<Option<HostPort>, Problem> {
     let Some(text) = read.text(key) else { return Ok(None) };
     match HostPort::parse(&text) {
         Some(address) => Ok(Some(address)),
-        None => Err((key, format!("cannot read {text:?}; write host:port, or nothing to turn HTTP off"))),
+        None => {
+            Err((key, format!("cannot parse {text:?}; use host:port, or an empty value to disable HTTP")))
+        }
     }
 }
 
@@ -349,15 +362,15 @@ mod tests {
     }
 
     fn config(set: &[&str]) -> BrokerConfig {
-        loaded(set).expect("loads").config
+        loaded(set).expect("the configuration is valid").config
     }
 
     fn refusal(set: &[&str]) -> String {
-        loaded(set).expect_err("refused")
+        loaded(set).expect_err("the configuration is invalid")
     }
 
     #[test]
-    fn the_defaults() {
+    fn defaults_describe_a_local_single_node() {
         let config = config(&[]);
         assert_eq!(config.node_id, NodeId(1));
         assert_eq!(config.log_dirs, [PathBuf::from("./klamm-data")]);
@@ -372,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn values_reach_their_fields() {
+    fn settings_are_parsed_into_their_fields() {
         let config = config(&[
             "broker.id=7",
             "log.dirs=/a, /b",
@@ -397,13 +410,13 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_alone_joins_a_cluster() {
+    fn a_broker_only_node_joins_a_cluster() {
         let joining = |more: &[&str]| {
             let set = ["process.roles=broker", "node.id=4", "controller.listener.names=CONTROLLER"];
             config(&[&set, more].concat())
         };
         let servers = |config: &BrokerConfig| {
-            let quorum = config.controller_quorum.as_ref().expect("joins");
+            let quorum = config.controller_quorum.as_ref().expect("a controller quorum is configured");
             quorum.servers.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         let by_voters = joining(&["controller.quorum.voters=1@a:1,2@[::1]:2"]);
@@ -411,7 +424,7 @@ mod tests {
         let by_servers =
             joining(&["controller.quorum.bootstrap.servers=b:3", "offsets.topic.replication.factor=2"]);
         assert_eq!(servers(&by_servers), ["b:3"]);
-        // Kafka's defaults: those of one node would not be safe.
+        // Kafka's defaults apply, because the single-node defaults would not be safe in a cluster.
         assert_eq!(by_servers.offsets_topic.replication_factor, 2);
         assert_eq!(by_servers.transaction_state_log.replication_factor, 3);
         assert_eq!(by_servers.transaction_state_log.min_insync_replicas, 2);
@@ -420,17 +433,17 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused() {
+    fn inconsistent_settings_are_rejected() {
         for (set, expected) in [
             (&["node.id=1", "broker.id=2"][..], "--set: node.id: is 1, but broker.id is 2; remove broker.id"),
             (
                 &["process.roles=controller"],
-                "PLAINTEXT is for clients, whom a controller alone does not serve",
+                "PLAINTEXT is a client listener, but a dedicated controller does not serve clients",
             ),
-            (&["process.roles=broker"], "controller.quorum.bootstrap.servers: names nobody"),
+            (&["process.roles=broker"], "controller.quorum.bootstrap.servers: is not set"),
             (
                 &["process.roles=broker", "node.id=2", "controller.quorum.voters=1@a:1,2@b:1"],
-                "node.id: 2 is a controller's",
+                "node.id: 2 belongs to a controller",
             ),
             (
                 &[
@@ -438,7 +451,7 @@ mod tests {
                     "controller.quorum.bootstrap.servers=a:1",
                     "controller.listener.names=PLAINTEXT",
                 ],
-                "PLAINTEXT is the controllers' listener",
+                "PLAINTEXT is a controller listener",
             ),
             (
                 &[
@@ -448,9 +461,9 @@ mod tests {
                 ],
                 "",
             ),
-            (&["controller.quorum.voters=1@a:1,2@b:1"], "controller.listener.names: names none"),
+            (&["controller.quorum.voters=1@a:1,2@b:1"], "controller.listener.names: is not set"),
             (&["controller.quorum.voters=2@b:1"], "2@b:1 is another node"),
-            (&["controller.quorum.bootstrap.servers=a:1,b:1"], "controller.listener.names: names none"),
+            (&["controller.quorum.bootstrap.servers=a:1,b:1"], "controller.listener.names: is not set"),
             (
                 &[
                     "controller.quorum.voters=1@a:1,2@b:1",
@@ -459,11 +472,11 @@ mod tests {
                 ],
                 "",
             ),
-            (&["inter.broker.listener.name=X"], "X is not one of the listeners"),
-            (&["authorizer.class.name=my.Authorizer"], "my.Authorizer is a class that Klamm does not have"),
-            (&["klamm.http.listener=8080"], "cannot read \"8080\""),
-            (&["max.connections.per.ip=0"], "0 lets nobody in"),
-            (&["max.connections.per.ip.overrides=a"], "cannot read \"a\""),
+            (&["inter.broker.listener.name=X"], "X is not a client listener"),
+            (&["authorizer.class.name=my.Authorizer"], "my.Authorizer is not supported"),
+            (&["klamm.http.listener=8080"], "cannot parse \"8080\""),
+            (&["max.connections.per.ip=0"], "0 blocks all connections"),
+            (&["max.connections.per.ip.overrides=a"], "cannot parse \"a\""),
             (&["queued.max.request.bytes=1000"], "less than socket.request.max.bytes"),
             (&["log.roll.ms=0"], "--set: log.roll.ms: is too small"),
             (&["log.retention.minutes=0"], "log.retention.ms: 0 is not allowed"),
@@ -488,7 +501,7 @@ mod tests {
                 &["group.share.assignors=simple,org.apache.kafka.coordinator.group.assignor.SimpleAssignor"],
                 "2",
             ),
-            (&["group.coordinator.rebalance.protocols=consumer"], "leaves out classic"),
+            (&["group.coordinator.rebalance.protocols=consumer"], "must include classic"),
             (
                 &["group.consumer.session.timeout.ms=1000"],
                 "--set: group.consumer.session.timeout.ms: is 1000, but must be greater than or equal to \
@@ -514,14 +527,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_would_create_topics_with_one_replica_warns() {
+    fn a_default_replication_factor_of_1_in_a_cluster_causes_a_warning() {
         let warnings = |more: &[&str]| {
             let set = [
                 "controller.quorum.voters=1@a:1,2@b:1,3@c:1",
                 "listeners=PLAINTEXT://a:2,CONTROLLER://a:1",
                 "controller.listener.names=CONTROLLER",
             ];
-            loaded(&[&set, more].concat()).expect("loads").warnings
+            loaded(&[&set, more].concat()).expect("the configuration is valid").warnings
         };
         assert!(warnings(&[])[0].contains("set default.replication.factor=3"));
         assert!(warnings(&["default.replication.factor=3"]).is_empty());
@@ -529,7 +542,7 @@ mod tests {
 
     #[test]
     fn the_memory_budget_is_always_bounded() {
-        let loaded = loaded(&["queued.max.request.bytes=-1"]).expect("loads");
+        let loaded = loaded(&["queued.max.request.bytes=-1"]).expect("the configuration is valid");
         assert_eq!(loaded.config.queued_max_request_bytes, 128 << 20);
         assert_eq!(loaded.warnings.len(), 1);
         assert_eq!(config(&["socket.request.max.bytes=300000000"]).queued_max_request_bytes, 300_000_000);

@@ -1,6 +1,7 @@
-//! What keys must be to one another, and to a node that votes alone: each says which key to change, and how.
+//! Checks that settings are consistent with each other and, on a standalone node, with a single-voter quorum.
+//! Each error says which key to change, and how.
 //!
-//! What it deliberately does not do: check a key by itself, which its definition does.
+//! Individual keys are not validated here. Their definitions do that.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use super::listeners::Listener;
 use super::problem::Problem;
 use super::reader::Reader;
 
-/// `node.id`, for which `broker.id` stands where it is given alone. Describing shows both, as Kafka does.
+/// Returns `node.id`, or `broker.id` if only that is set. Stores the id under both keys, because
+/// DescribeConfigs shows both, as in Kafka.
 pub(super) fn node_id(texts: &mut BTreeMap<String, String>) -> Result<i32, Problem> {
     let number = |text: &String| text.trim().parse::<i32>().ok();
     let node = texts.get("node.id").and_then(number);
@@ -25,7 +27,7 @@ pub(super) fn node_id(texts: &mut BTreeMap<String, String>) -> Result<i32, Probl
         }
         (None, None) => {
             let default = broker_definitions().get("node.id").and_then(|definition| definition.default);
-            default.and_then(|text| text.parse().ok()).expect("a table of ours gives node.id a default")
+            default.and_then(|text| text.parse().ok()).expect("node.id has a default in the definitions")
         }
     };
     texts.insert("broker.id".to_owned(), id.to_string());
@@ -42,27 +44,35 @@ pub(super) fn inter_broker_listener_name(
     let protocol = read.text(protocol_key).unwrap_or_default();
     let exists = |name: &str| listeners.iter().any(|listener| listener.name == name);
     let Some(name) = read.text(key).map(|name| name.to_uppercase()) else {
-        // One node talks to nobody, so any listener may stand in where none has the protocol's name.
+        // A standalone node has no other brokers to connect to, so any listener will do if none is named
+        // after the protocol.
         let first = listeners.first().map(|listener| listener.name.clone()).unwrap_or_default();
         return match exists(&protocol) {
             true => Ok(protocol),
             false if !is_joining => Ok(first),
-            false => {
-                Err((key, "is missing; name the listener by which the brokers reach one another".to_owned()))
-            }
+            false => Err((
+                key,
+                "is not set; set it to the listener that brokers use to connect to each other".to_owned(),
+            )),
         };
     };
     if read.is_given(protocol_key) {
-        return Err((key, format!("is given together with {protocol_key}; remove one of them")));
+        return Err((key, format!("cannot be set together with {protocol_key}; remove one of them")));
     }
     if !exists(&name) {
-        return Err((key, format!("{name} is not one of the listeners for clients; name one of them")));
+        return Err((
+            key,
+            format!(
+                "{name} is not a client listener; use one that is in listeners but not in \
+             controller.listener.names"
+            ),
+        ));
     }
     Ok(name)
 }
 
-/// One node is its own quorum: voters may name it and nobody else. Whether a single bootstrap server is this node is
-/// checked at the first start.
+/// Checks that `controller.quorum.voters` lists no other node, because a standalone node is its own quorum.
+/// Whether a single bootstrap server is this node is checked at the first startup.
 pub(super) fn check_quorum(read: &Reader<'_>, node_id: i32) -> Result<(), Problem> {
     let key = "controller.quorum.voters";
     let voters = read.list(key).unwrap_or_default();
@@ -72,15 +82,15 @@ pub(super) fn check_quorum(read: &Reader<'_>, node_id: i32) -> Result<(), Proble
         return Err((
             key,
             format!(
-                "{other} is another node; name node {node_id} too, or set \
-                 process.roles=broker to join that cluster as a broker"
+                "{other} is another node; add node {node_id} to the list, or set process.roles=broker \
+                 to join that cluster as a broker"
             ),
         ));
     }
     Ok(())
 }
 
-/// Whether ACLs are checked.
+/// Returns true if ACL checks are enabled.
 pub(super) fn has_authorizer(read: &Reader<'_>) -> Result<bool, Problem> {
     const STANDARD: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
     let key = "authorizer.class.name";
@@ -88,47 +98,53 @@ pub(super) fn has_authorizer(read: &Reader<'_>) -> Result<bool, Problem> {
         None => Ok(false),
         Some(STANDARD) => Ok(true),
         Some(other) => {
-            Err((key, format!("{other} is a class that Klamm does not have; served is {STANDARD}")))
+            Err((key, format!("{other} is not supported; the only supported authorizer is {STANDARD}")))
         }
     }
 }
 
+/// Converts an error from `validate_log_times` into a problem that names the key to change.
 pub(super) fn about_times(error: ConfigError) -> Problem {
     let text = error.to_string();
     for key in ["log.roll.jitter.ms", "log.roll.ms"] {
         if text.contains(key) {
             return (
                 key,
-                "is too small, or its twin in hours; allowed: at least 1 ms (jitter: 0)".to_owned(),
+                "is too small (or its .hours equivalent is); allowed: at least 1 ms, or at least 0 \
+                 for the jitter"
+                    .to_owned(),
             );
         }
     }
     (
         "log.retention.ms",
-        "0 is not allowed, nor in its twins; allowed: -1 (no limit) or at least 1".to_owned(),
+        "0 is not allowed here or in log.retention.minutes or log.retention.hours; allowed: -1 (no \
+         limit) or at least 1"
+            .to_owned(),
     )
 }
 
-/// What groups need beyond a check of each key, as in Kafka.
+/// Checks the constraints on group settings that go beyond validating each key, as Kafka does.
 pub(super) fn check_groups(read: &Reader<'_>) -> Result<(), Problem> {
     let key = "group.coordinator.rebalance.protocols";
     if !read.list(key).unwrap_or_default().iter().any(|protocol| protocol == "classic") {
-        return Err((key, "leaves out classic, which cannot be turned off; add it".to_owned()));
+        return Err((key, "must include classic, which cannot be disabled".to_owned()));
     }
     let key = "group.share.assignors";
     let count = read.list(key).unwrap_or_default().len();
     if count != 1 {
-        return Err((key, format!("names {count} assignors; name exactly one")));
+        return Err((key, format!("lists {count} assignors; list exactly one")));
     }
     validate_group_bounds(read.layers).map_err(|error| about_bounds(read, &error))
 }
 
-/// Blames the key that was given: its counterpart may be a default.
+/// Reports the key that was set explicitly, because the other key of the pair may only have its default.
 fn about_bounds(read: &Reader<'_>, error: &ConfigError) -> Problem {
     let ConfigError::OutsideBound { name, relation, bound } = *error else {
-        unreachable!("bounds have one kind of mistake")
+        unreachable!("validate_group_bounds only returns OutsideBound")
     };
-    let (value, limit) = (read.long(name), read.long(bound));
+    let value = read.long(name);
+    let limit = read.long(bound);
     if read.is_given(name) {
         (name, format!("is {value}, but must be {relation} {bound}, which is {limit}"))
     } else {
@@ -142,17 +158,18 @@ pub(super) fn check_per_ip_overrides(read: &Reader<'_>) -> Result<(), Problem> {
     for item in &overrides {
         let parsed = item.rsplit_once(':').and_then(|(host, count)| Some((host, count.trim().parse().ok()?)));
         if parsed.is_none_or(|(host, count): (&str, i32)| host.trim().is_empty() || count < 0) {
-            return Err((key, format!("cannot read {item:?}; write address:count, separated by commas")));
+            return Err((key, format!("cannot parse {item:?}; use a comma-separated list of address:count")));
         }
     }
     if overrides.is_empty() && read.int("max.connections.per.ip") == 0 {
-        let problem = format!("0 lets nobody in unless {key} names exceptions; allowed: at least 1");
+        let problem = format!("0 blocks all connections unless {key} lists exceptions; allowed: at least 1");
         return Err(("max.connections.per.ip", problem));
     }
     Ok(())
 }
 
-/// The budget must hold the largest request, or that request could never be read.
+/// Returns the request memory budget. It must be at least the maximum request size, or such a request could
+/// never be read.
 pub(super) fn queued_bytes(
     read: &Reader<'_>,
     request_max_bytes: i64,
@@ -161,20 +178,23 @@ pub(super) fn queued_bytes(
     let key = "queued.max.request.bytes";
     let default =
         broker_definitions().get(key).and_then(|definition| definition.default?.parse::<i64>().ok());
-    let default = default.expect("a table of ours gives it a number").max(request_max_bytes);
+    let default = default
+        .expect("queued.max.request.bytes has a numeric default in the definitions")
+        .max(request_max_bytes);
     let bytes = read.long(key);
     if !read.is_given(key) {
         return Ok(default);
     }
     if bytes <= 0 {
-        warnings
-            .push(format!("{key}={bytes} means no limit in Kafka; Klamm always has one and uses {default}"));
+        warnings.push(format!(
+            "{key}={bytes} means no limit in Kafka, but Klamm always has a limit; using {default}"
+        ));
         return Ok(default);
     }
     if bytes < request_max_bytes {
         let problem = format!(
-            "{bytes} is less than socket.request.max.bytes ({request_max_bytes}), so such a request could never be \
-             read; raise this or lower that"
+            "{bytes} is less than socket.request.max.bytes ({request_max_bytes}), so a request of \
+             that size could never be read; increase this setting or decrease that one"
         );
         return Err((key, problem));
     }

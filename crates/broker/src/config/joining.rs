@@ -1,4 +1,4 @@
-//! What a node of several is told of the cluster's controllers, and how it deals with them.
+//! The controller quorum settings of a node in a multi-node cluster.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,12 @@ const AUTO_JOIN: &str = "controller.quorum.auto.join.enable";
 const REGISTRATION_TIMEOUT: &str = "initial.broker.registration.timeout.ms";
 const SERVERS: &str = "controller.quorum.bootstrap.servers";
 
-/// A controller's place among others.
+/// The settings of a controller in a multi-node cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VoterConfig {
-    /// `controller.quorum.voters`, with this node; none where the log names them.
+    /// `controller.quorum.voters`, including this node. Empty if the metadata log defines the voters.
     pub voters: Vec<(NodeId, HostPort)>,
-    /// `controller.quorum.auto.join.enable`, if it is given.
+    /// `controller.quorum.auto.join.enable`, if it is set.
     pub auto_join: Option<bool>,
     /// `controller.quorum.election.timeout.ms`.
     pub election_timeout_ms: u64,
@@ -28,7 +28,7 @@ pub struct VoterConfig {
 }
 
 impl VoterConfig {
-    fn read(read: &Reader<'_>, node_id: i32) -> Result<Self, Problem> {
+    fn parse(read: &Reader<'_>, node_id: i32) -> Result<Self, Problem> {
         let ms = |key| u64::try_from(read.long(key)).unwrap_or(0);
         let mut voters: Vec<(NodeId, HostPort)> = Vec::new();
         for text in read.list(VOTERS).unwrap_or_default() {
@@ -36,17 +36,17 @@ impl VoterConfig {
                 Some((NodeId(id.trim().parse().ok()?), HostPort::parse(address.trim())?))
             });
             let Some(voter) = voter else {
-                return Err((VOTERS, format!("cannot read {text:?}; write id@host:port")));
+                return Err((VOTERS, format!("cannot parse {text:?}; use id@host:port")));
             };
             if voters.iter().any(|(node, _)| *node == voter.0) {
-                return Err((VOTERS, format!("names node {} twice", voter.0)));
+                return Err((VOTERS, format!("lists node {} twice", voter.0)));
             }
             voters.push(voter);
         }
         if !voters.is_empty() && !voters.iter().any(|(node, _)| node.0 == node_id) {
             let problem = format!(
-                "does not name this node, {node_id}, which process.roles makes a controller; add it on all nodes, or set \
-                 process.roles=broker"
+                "does not include this node ({node_id}), although process.roles makes it a \
+                 controller; add it to the list on every node, or set process.roles=broker"
             );
             return Err((VOTERS, problem));
         }
@@ -59,12 +59,13 @@ impl VoterConfig {
     }
 }
 
-/// The controllers of a cluster of several nodes.
+/// The controller quorum of a multi-node cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControllerQuorum {
-    /// This node's part in it, if it is one of them.
+    /// This node's voter settings, if it is a controller.
     pub voter: Option<VoterConfig>,
-    /// Who is asked first: `controller.quorum.bootstrap.servers`, else the others of `controller.quorum.voters`.
+    /// The controllers to contact first: `controller.quorum.bootstrap.servers`, or else the other nodes in
+    /// `controller.quorum.voters`.
     pub servers: Vec<HostPort>,
     /// `controller.quorum.fetch.timeout.ms`.
     pub fetch_timeout_ms: u64,
@@ -84,24 +85,24 @@ pub struct ControllerQuorum {
     pub log_dir_failure_timeout_ms: u64,
     /// `controlled.shutdown.enable`.
     pub has_controlled_shutdown: bool,
-    /// `request.timeout.ms`: for what is asked of other brokers and of the active controller.
+    /// `request.timeout.ms`: the timeout for requests to other brokers and to the active controller.
     pub answer_timeout_ms: u64,
 }
 
-/// What a node is among others.
+/// A node's role in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// The only one.
+    /// The only node of its cluster.
     Alone,
     /// A broker whose controllers are other nodes.
     Broker,
-    /// A broker that is a controller, too, beside others.
+    /// A broker that is also one of several controllers.
     Voter,
-    /// A controller and no broker.
+    /// A dedicated controller.
     Controller,
 }
 
-/// By `process.roles`, and by whether the settings name several controllers.
+/// Determines the role from `process.roles` and from whether the configuration lists several controllers.
 pub(super) fn place_of(read: &Reader<'_>) -> Result<Place, Problem> {
     let roles = read.list("process.roles").unwrap_or_default();
     let has = |role: &str| roles.iter().any(|given| given == role);
@@ -111,14 +112,15 @@ pub(super) fn place_of(read: &Reader<'_>) -> Result<Place, Problem> {
         (true, true) if has_others => Ok(Place::Voter),
         (true, true) => Ok(Place::Alone),
         (false, true) => Ok(Place::Controller),
-        (false, false) => {
-            Err(("process.roles", "names no role; set broker,controller, broker or controller".to_owned()))
-        }
+        (false, false) => Err((
+            "process.roles",
+            "is empty; set it to broker, to controller or to broker,controller".to_owned(),
+        )),
     }
 }
 
-/// Kafka's defaults for what a broker asks its cluster for: those of one node would leave one replica of what all groups
-/// and transactions rest on.
+/// Applies Kafka's replication defaults for the internal topics. The single-node defaults would keep only one
+/// replica of the data that all groups and transactions depend on.
 pub(super) fn add_cluster_defaults(texts: &mut BTreeMap<String, String>) {
     const KEYS: [&str; 5] = [
         "offsets.topic.replication.factor",
@@ -129,42 +131,42 @@ pub(super) fn add_cluster_defaults(texts: &mut BTreeMap<String, String>) {
     ];
     for key in KEYS {
         let default = broker_definitions().get(key).and_then(|definition| definition.kafka_default.flatten());
-        let default = default.expect("a table of ours gives it Kafka's default");
+        let default = default.expect("the definitions include Kafka's default for this key");
         texts.entry(key.to_owned()).or_insert_with(|| default.to_owned());
     }
 }
 
-/// A warning if the node belongs to a cluster whose new topics get one replica. The controller's setting decides that, and
-/// a broker's only if it is given.
+/// Returns a warning if new topics in this cluster get only one replica. A controller's setting determines
+/// that. A broker's setting only does if it is set explicitly.
 pub(super) fn replication_warning(read: &Reader<'_>, quorum: &ControllerQuorum) -> Option<String> {
     const KEY: &str = "default.replication.factor";
     let decides = quorum.voter.is_some() || read.is_given(KEY);
     (decides && read.int(KEY) == 1).then(|| {
         format!(
-            "{KEY} is 1, so a topic that is created without a replication factor loses its records with one disk; with three \
-             or more brokers, set {KEY}=3 and min.insync.replicas=2"
+            "{KEY} is 1, so a topic that is created without a replication factor loses records if a \
+             single disk fails; with three or more brokers, set {KEY}=3 and min.insync.replicas=2"
         )
     })
 }
 
 impl ControllerQuorum {
-    pub(super) fn read(read: &Reader<'_>, node_id: i32, place: Place) -> Result<Self, Problem> {
+    pub(super) fn parse(read: &Reader<'_>, node_id: i32, place: Place) -> Result<Self, Problem> {
         let ms = |key| u64::try_from(read.long(key)).unwrap_or(0);
         let (voter, servers) = match place {
             Place::Voter | Place::Controller => {
-                let voter = VoterConfig::read(read, node_id)?;
+                let voter = VoterConfig::parse(read, node_id)?;
                 let others = voter.voters.iter().filter(|(node, _)| node.0 != node_id);
                 let others = others.map(|(_, address)| address.clone()).collect();
                 let named = bootstrap_servers(read);
                 let servers = if named.is_empty() { others } else { named };
                 if servers.is_empty() && voter.voters.is_empty() {
-                    return Err((SERVERS, "names nobody; name all controllers, as host:port".to_owned()));
+                    return Err((SERVERS, "is not set; list all controllers as host:port".to_owned()));
                 }
                 (Some(voter), servers)
             }
             Place::Alone | Place::Broker => (None, servers(read, node_id)?),
         };
-        // The others need its vote, however late they come.
+        // A voter waits indefinitely, because the other controllers need its vote however late they start.
         let waits_for_ever = voter.is_some() && !read.is_given(REGISTRATION_TIMEOUT);
         Ok(Self {
             servers,
@@ -193,7 +195,8 @@ fn servers(read: &Reader<'_>, node_id: i32) -> Result<Vec<HostPort>, Problem> {
     for voter in &voters {
         let (id, address) = voter.split_once('@').unwrap_or_default();
         if id.parse() == Ok(node_id) {
-            let problem = format!("{node_id} is a controller's, says {VOTERS}; a broker needs another one");
+            let problem =
+                format!("{node_id} belongs to a controller in {VOTERS}; give this broker a different id");
             return Err(("node.id", problem));
         }
         of_voters.extend(HostPort::parse(address));
@@ -204,8 +207,7 @@ fn servers(read: &Reader<'_>, node_id: i32) -> Result<Vec<HostPort>, Problem> {
         (true, false) => Ok(of_voters),
         (true, true) => Err((
             SERVERS,
-            "names nobody; name the controllers of the cluster that this broker joins, as host:port"
-                .to_owned(),
+            "is not set; list the controllers of the cluster that this broker joins as host:port".to_owned(),
         )),
     }
 }

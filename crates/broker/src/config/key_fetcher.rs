@@ -1,17 +1,18 @@
-//! How the program around a broker lends it an HTTP client, for `sasl.oauthbearer.jwks.endpoint.url`.
+//! The HTTP client that the embedding program gives the broker to fetch `sasl.oauthbearer.jwks.endpoint.url`.
 
 use std::collections::BTreeMap;
 
 use futures_util::future::BoxFuture;
 
-/// Status and body, or why there are none.
+/// Resolves to the HTTP status and body, or to an error message.
 type Answer = BoxFuture<'static, Result<(u16, Vec<u8>), String>>;
 
-/// GETs a URL, with these `ssl.*` properties and an answer of at most so many bytes. It follows no redirect.
+/// Sends a GET request. The arguments are the URL, the `ssl.*` properties and the maximum response size in
+/// bytes. Redirects are not followed.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyFetcher(pub fn(String, BTreeMap<String, String>, usize) -> Answer);
 
-/// It is no setting: all do the same.
+/// All fetchers compare equal, because the fetcher is not a setting.
 impl PartialEq for KeyFetcher {
     fn eq(&self, _: &Self) -> bool {
         true

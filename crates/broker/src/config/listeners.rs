@@ -1,7 +1,6 @@
-//! `listeners`, `advertised.listeners` and the protocol behind each name.
+//! Parses and validates `listeners`, `advertised.listeners` and the security protocol of each listener.
 //!
-//! Resolves nothing and opens nothing. Only plaintext is served today: a listener that asks for TLS or SASL is an
-//! error here, because serving it in the clear would be worse than not starting.
+//! This module does not resolve host names or open sockets.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
@@ -14,43 +13,44 @@ use super::problem::Problem;
 pub struct Listener {
     /// The name, in upper case.
     pub name: String,
-    /// Where to listen; an empty host is every interface, port 0 any free port.
+    /// The address to bind. An empty host means all interfaces, and port 0 means any free port.
     pub bind: HostPort,
-    /// What clients are told, with port 0 for the port that was bound; `None`: they are told nothing of it.
+    /// The address that is advertised to clients, where port 0 stands for the bound port. `None` if the
+    /// listener is not advertised.
     pub advertised: Option<HostPort>,
 }
 
-/// What a listener speaks, by Kafka's numbers.
+/// A listener's security protocol, with Kafka's numeric ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecurityProtocol {
-    /// Neither TLS nor logins.
+    /// Neither TLS nor authentication.
     Plaintext = 0,
-    /// TLS, where a certificate may say who a client is.
+    /// TLS, where a client certificate may identify the client.
     Ssl = 1,
-    /// Logins.
+    /// SASL authentication without TLS.
     SaslPlaintext = 2,
-    /// Logins over TLS.
+    /// SASL authentication over TLS.
     SaslSsl = 3,
 }
 
 impl SecurityProtocol {
-    /// Whether connections are encrypted.
+    /// Returns true if connections are encrypted.
     #[must_use]
     pub fn has_tls(self) -> bool {
         matches!(self, Self::Ssl | Self::SaslSsl)
     }
 
-    /// Whether clients log in.
+    /// Returns true if clients authenticate with SASL.
     #[must_use]
     pub fn has_sasl(self) -> bool {
         matches!(self, Self::SaslPlaintext | Self::SaslSsl)
     }
 }
 
-/// A host and a port; an IPv6 address carries no brackets.
+/// A host and a port. An IPv6 address is stored without brackets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
-    /// A name or an address; empty: every interface.
+    /// A host name or an IP address. Empty means all interfaces.
     pub host: String,
     /// The port.
     pub port: u16,
@@ -63,7 +63,7 @@ impl HostPort {
         let host = match host.strip_prefix('[') {
             Some(rest) => {
                 let address = rest.strip_suffix(']')?;
-                // A scope (`%eth0`) is no part of the address proper.
+                // A scope such as `%eth0` is not part of the address itself.
                 let plain = address.split('%').next().unwrap_or(address);
                 plain.parse::<std::net::Ipv6Addr>().ok()?;
                 address
@@ -77,7 +77,7 @@ impl HostPort {
         Some(Self { host: host.to_owned(), port: port.parse().ok()? })
     }
 
-    /// Whether this means every interface.
+    /// Returns true if the host means all interfaces.
     pub fn is_wildcard(&self) -> bool {
         self.host.is_empty() || self.host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
     }
@@ -93,28 +93,29 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// The texts of the keys that together make listeners.
+/// The raw values of the settings that together define the listeners.
 #[derive(Clone, Debug, Default)]
 pub struct ListenerKeys<'a> {
     /// `listeners`.
     pub listeners: Vec<String>,
-    /// `advertised.listeners`, if given.
+    /// `advertised.listeners`, if it is set.
     pub advertised: Option<Vec<String>>,
-    /// `listener.security.protocol.map`, given or default.
+    /// `listener.security.protocol.map`, or its default.
     pub protocols: &'a str,
-    /// Whether the map was given.
+    /// True if the protocol map was set explicitly.
     pub protocols_given: bool,
     /// `controller.listener.names`.
     pub controller_names: Vec<String>,
-    /// The controllers are other nodes: this one connects to that listener, and opens none.
+    /// True if the controllers are other nodes. This node then connects to the controller listener instead of
+    /// opening it.
     pub are_controllers_elsewhere: bool,
-    /// This is a controller alone: all listeners are for other nodes.
+    /// True for a dedicated controller, whose listeners are all for other nodes.
     pub are_clients_elsewhere: bool,
-    /// The machine's name, advertised for a listener on every interface.
+    /// The machine's host name, which is advertised for a listener that binds all interfaces.
     pub host_name: Option<&'a str>,
 }
 
-/// The listeners to open, and those of the controller, which are not.
+/// Returns the client listeners and the controller listeners.
 pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener>, Vec<Listener>), Problem> {
     let bound = parse_endpoints("listeners", &keys.listeners)?;
     check_ports(&bound)?;
@@ -124,12 +125,15 @@ pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener
     let is_bound = |name: &&String| bound.iter().any(|(bound, _)| bound == *name);
     if keys.are_controllers_elsewhere {
         if let Some(opened) = controller_names.iter().find(is_bound) {
-            let problem =
-                format!("{opened} is the controllers' listener, and this is a broker; remove it here");
+            let problem = format!(
+                "{opened} is a controller listener, but this node is only a broker; remove it from \
+                     listeners"
+            );
             return Err(("listeners", problem));
         }
     } else if let Some(unknown) = controller_names.iter().find(|name| !is_bound(name)) {
-        let problem = format!("{unknown} is not among the listeners; name one of them");
+        let problem =
+            format!("{unknown} is not in listeners; add it there, or use the name of an existing listener");
         return Err(("controller.listener.names", problem));
     }
     let mut advertised = match &keys.advertised {
@@ -142,12 +146,14 @@ pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener
             host.clone_into(&mut address.host);
         }
         if !bound.iter().any(|(bound, _)| bound == name) {
-            let problem = format!("{name} is not among the listeners; add it there or remove it here");
+            let problem = format!("{name} is not in listeners; add it there or remove it here");
             return Err((key, problem));
         }
         if address.is_wildcard() && !controller_names.contains(name) {
-            let problem =
-                format!("{name}: clients cannot connect to every interface; give a host name or address");
+            let problem = format!(
+                "{name} has a wildcard address, which clients cannot connect to; use a host name or a \
+                     specific address"
+            );
             return Err((key, problem));
         }
     }
@@ -170,8 +176,8 @@ pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener
             None => Ok((opened, of_controller)),
             Some(other) => {
                 let problem = format!(
-                    "{} is for clients, whom a controller alone does not serve; remove it, or set process.roles to \
-                     broker,controller",
+                    "{} is a client listener, but a dedicated controller does not serve clients; \
+                     remove it, or set process.roles=broker,controller",
                     other.name
                 );
                 Err(("listeners", problem))
@@ -179,17 +185,17 @@ pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener
         };
     }
     if opened.is_empty() {
-        let problem = "every listener is named in controller.listener.names; add one for clients".to_owned();
+        let problem = "every listener is in controller.listener.names; add a listener for clients".to_owned();
         return Err(("listeners", problem));
     }
     if opened.iter().all(|listener| listener.advertised.is_none()) {
-        let problem = "names none of the listeners for clients; add one".to_owned();
+        let problem = "does not include any client listener; add one".to_owned();
         return Err(("advertised.listeners", problem));
     }
     Ok((opened, of_controller))
 }
 
-/// What clients are told about a listener that advertised.listeners does not name.
+/// Returns the address to advertise for a listener when `advertised.listeners` is not set.
 fn advertise(name: &str, bind: &HostPort, host_name: Option<&str>) -> Result<HostPort, Problem> {
     if !bind.is_wildcard() {
         return Ok(bind.clone());
@@ -199,8 +205,8 @@ fn advertise(name: &str, bind: &HostPort, host_name: Option<&str>) -> Result<Hos
         _ => Err((
             "advertised.listeners",
             format!(
-                "{name} listens on every interface, which clients cannot connect to; set advertised.listeners, for \
-                 example {name}://localhost:{}",
+                "{name} binds a wildcard address, which clients cannot connect to; set \
+                 advertised.listeners, for example to {name}://localhost:{}",
                 bind.port
             ),
         )),
@@ -213,31 +219,33 @@ fn parse_endpoints(key: &'static str, texts: &[String]) -> Result<Vec<(String, H
         let parsed =
             text.split_once("://").and_then(|(name, address)| Some((name, HostPort::parse(address)?)));
         let Some((name, address)) = parsed.filter(|(name, _)| !name.is_empty()) else {
-            let problem = format!("cannot read {text:?}; write NAME://host:port, with a port of 0 to 65535");
+            let problem = format!("cannot parse {text:?}; use NAME://host:port, with a port from 0 to 65535");
             return Err((key, problem));
         };
         let name = name.to_uppercase();
         if endpoints.iter().any(|(known, _)| *known == name) {
-            let problem = format!("{name} is given twice; every listener needs a name of its own");
+            let problem = format!("{name} is listed twice; every listener needs a unique name");
             return Err((key, problem));
         }
         endpoints.push((name, address));
     }
     if endpoints.is_empty() {
-        return Err((key, "names no listener; write NAME://host:port".to_owned()));
+        return Err((key, "is empty; list at least one listener as NAME://host:port".to_owned()));
     }
     Ok(endpoints)
 }
 
-/// Two listeners share a port only where one is IPv4 and the other IPv6.
+/// Checks that no two listeners share a port, unless one is IPv4 and the other is IPv6.
 fn check_ports(endpoints: &[(String, HostPort)]) -> Result<(), Problem> {
     for (at, (name, address)) in endpoints.iter().enumerate() {
         for (other_name, other) in &endpoints[..at] {
             let families = (address.host.parse::<IpAddr>(), other.host.parse::<IpAddr>());
             let differ = matches!(families, (Ok(one), Ok(two)) if one.is_ipv4() != two.is_ipv4());
             if address.port != 0 && address.port == other.port && !differ {
-                let problem =
-                    format!("{other_name} and {name} share port {}; each needs its own", address.port);
+                let problem = format!(
+                    "{other_name} and {name} share port {}; give each listener its own port",
+                    address.port
+                );
                 return Err(("listeners", problem));
             }
         }
@@ -245,13 +253,13 @@ fn check_ports(endpoints: &[(String, HostPort)]) -> Result<(), Problem> {
     Ok(())
 }
 
-/// The protocol of each listener that this node opens or connects to.
+/// Returns the security protocol of each listener that this node opens or connects to.
 pub(super) fn protocols(keys: &ListenerKeys<'_>) -> Result<BTreeMap<String, SecurityProtocol>, Problem> {
     let key = "listener.security.protocol.map";
     let mut protocols = BTreeMap::new();
     for entry in keys.protocols.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let Some((name, protocol)) = entry.rsplit_once(':') else {
-            return Err((key, format!("cannot read {entry:?}; write NAME:PROTOCOL")));
+            return Err((key, format!("cannot parse {entry:?}; use NAME:PROTOCOL")));
         };
         let protocol = match protocol.trim().to_uppercase().as_str() {
             "PLAINTEXT" => SecurityProtocol::Plaintext,
@@ -261,7 +269,10 @@ pub(super) fn protocols(keys: &ListenerKeys<'_>) -> Result<BTreeMap<String, Secu
             other => {
                 return Err((
                     key,
-                    format!("{other} is no protocol; allowed: PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL"),
+                    format!(
+                        "{other} is not a security protocol; allowed: PLAINTEXT, SSL, SASL_PLAINTEXT, \
+                         SASL_SSL"
+                    ),
                 ));
             }
         };
@@ -275,11 +286,13 @@ pub(super) fn protocols(keys: &ListenerKeys<'_>) -> Result<BTreeMap<String, Secu
         parse_endpoints("listeners", &keys.listeners)?.into_iter().map(|(name, _)| name).chain(reached);
     let mapped = names.map(|name| match protocols.get(&name) {
         Some(protocol) => Ok((name, *protocol)),
-        // Kafka's rule: without a map of one's own, controller listeners are plaintext.
+        // As in Kafka, controller listeners default to plaintext unless the map is set explicitly.
         None if of_controllers.contains(&name) && !keys.protocols_given => {
             Ok((name, SecurityProtocol::Plaintext))
         }
-        None => Err((key, format!("has no protocol for the listener {name}; add {name}:PLAINTEXT"))),
+        None => {
+            Err((key, format!("has no protocol for listener {name}; add an entry such as {name}:PLAINTEXT")))
+        }
     });
     mapped.try_collect_ordered()
 }
@@ -313,7 +326,8 @@ mod tests {
     }
 
     fn refusal(listeners: &str, advertised: Option<&str>, map: Option<&str>, controllers: &[&str]) -> String {
-        let (key, problem) = resolve(listeners, advertised, map, controllers).expect_err("refused");
+        let (key, problem) =
+            resolve(listeners, advertised, map, controllers).expect_err("the listeners are invalid");
         format!("{key}: {problem}")
     }
 
@@ -323,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses() {
+    fn host_and_port_are_parsed() {
         for (text, host, port) in [
             ("127.0.0.1:9092", "127.0.0.1", 9092),
             (":0", "", 0),
@@ -341,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shipped_files_listeners() {
+    fn listeners_from_the_shipped_config_file_resolve() {
         let map = "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
         let (opened, of_controller) = resolve(
             "PLAINTEXT://:9092,CONTROLLER://:9093",
@@ -357,37 +371,36 @@ mod tests {
     }
 
     #[test]
-    fn every_interface_is_advertised_by_the_machines_name() {
+    fn an_empty_host_is_advertised_as_the_host_name() {
         for advertised in [None, Some("PLAINTEXT://:9092")] {
             let (opened, _) = resolve("plaintext://:9092", advertised, None, &[]).expect("resolves");
             assert_eq!(shown(&opened), ["PLAINTEXT://:9092 as machine:9092"]);
         }
         assert_eq!(
             refusal("PLAINTEXT://0.0.0.0:9092", None, None, &[]),
-            "advertised.listeners: PLAINTEXT listens on every interface, which clients cannot connect to; set \
-             advertised.listeners, for example PLAINTEXT://localhost:9092"
+            "advertised.listeners: PLAINTEXT binds a wildcard address, which clients cannot connect \
+             to; set advertised.listeners, for example to PLAINTEXT://localhost:9092"
         );
         assert!(
-            refusal("PLAINTEXT://:1", Some("PLAINTEXT://0.0.0.0:1"), None, &[]).contains("every interface")
+            refusal("PLAINTEXT://:1", Some("PLAINTEXT://0.0.0.0:1"), None, &[]).contains("wildcard address")
         );
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn errors_explain_what_is_wrong() {
         assert!(
-            refusal("PLAINTEXT://a", None, None, &[]).starts_with("listeners: cannot read \"PLAINTEXT://a\"")
+            refusal("PLAINTEXT://a", None, None, &[])
+                .starts_with("listeners: cannot parse \"PLAINTEXT://a\"")
         );
-        assert!(refusal("A://a:1,A://b:2", None, None, &[]).contains("A is given twice"));
+        assert!(refusal("A://a:1,A://b:2", None, None, &[]).contains("A is listed twice"));
         assert!(
             refusal("A://a:1,B://b:1", None, Some("A:PLAINTEXT,B:PLAINTEXT"), &[]).contains("share port 1")
         );
-        assert!(refusal("A://a:1", None, None, &[]).contains("add A:PLAINTEXT"));
-        assert!(refusal("A://a:1", None, Some("A:TLS"), &[]).contains("TLS is no protocol"));
-        assert!(
-            refusal("PLAINTEXT://a:1", Some("B://a:1"), None, &[]).contains("B is not among the listeners")
-        );
-        assert!(refusal("C://a:1", None, None, &["C"]).contains("every listener is named"));
-        assert!(refusal("PLAINTEXT://a:1", None, None, &["C"]).contains("C is not among the listeners"));
+        assert!(refusal("A://a:1", None, None, &[]).contains("such as A:PLAINTEXT"));
+        assert!(refusal("A://a:1", None, Some("A:TLS"), &[]).contains("TLS is not a security protocol"));
+        assert!(refusal("PLAINTEXT://a:1", Some("B://a:1"), None, &[]).contains("B is not in listeners"));
+        assert!(refusal("C://a:1", None, None, &["C"]).contains("every listener is in"));
+        assert!(refusal("PLAINTEXT://a:1", None, None, &["C"]).contains("C is not in listeners"));
         let (opened, _) = resolve(
             "PLAINTEXT://a:1,B://b:2",
             Some("PLAINTEXT://x:9"),
@@ -396,7 +409,7 @@ mod tests {
         )
         .expect("resolves");
         assert_eq!(shown(&opened), ["PLAINTEXT://a:1 as x:9", "B://b:2 as -"]);
-        // One port, two families.
+        // An IPv4 listener and an IPv6 listener may share a port.
         let both = "PLAINTEXT://127.0.0.1:1,B://[::1]:1";
         assert!(resolve(both, None, Some("PLAINTEXT:PLAINTEXT,B:PLAINTEXT"), &[]).is_ok());
     }

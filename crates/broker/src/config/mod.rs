@@ -1,9 +1,11 @@
-//! The broker's configuration: read, checked, typed.
+//! Loads the broker's configuration, validates it and converts it to typed values.
 //!
-//! `--set key=value` over `KAFKA_*` environment over a properties file over defaults. Which keys exist and what they
-//! may hold is defined in `klamm_cluster::config`; here are the sources, the typed values and the rule that no key is
-//! read and silently ignored. Opens no file and no socket: the caller brings the texts, and a
-//! function that reads the files of configuration providers.
+//! In order of precedence, the sources are `--set key=value`, `KAFKA_*` environment variables, a properties
+//! file and the defaults. `klamm_cluster::config` defines which keys exist and which values they accept. This
+//! module handles the sources and the typed values, and ensures that no key is silently ignored.
+//!
+//! It opens no files or sockets. The caller supplies the text of each source, and a function that reads files
+//! for configuration providers.
 
 mod broker;
 mod consistency;

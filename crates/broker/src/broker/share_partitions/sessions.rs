@@ -1,8 +1,9 @@
-//! Share sessions (F1 to F4): which partitions a member fetches from this broker, and the number of its next request.
+//! Share sessions: which partitions a member fetches from this broker, and the epoch of its next request.
 //!
-//! Pure. What it deliberately does not do: evict, since a session ends with its connection; release records.
+//! This module is pure. It does not evict sessions, because a session ends with its connection, and it does
+//! not release records.
 //!
-//! **Invariant:** a request that is refused changes nothing.
+//! **Invariant:** a rejected request changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use klamm_protocol::ids::{PartitionIndex, TopicId};
 
 /// The epoch of a request that opens a session.
 pub(crate) const INITIAL_EPOCH: i32 = 0;
-/// Of one that closes it.
+/// The epoch of a request that closes a session.
 pub(crate) const FINAL_EPOCH: i32 = -1;
 
 pub(crate) type TopicPartition = (TopicId, PartitionIndex);
 
-/// Whose session it is.
+/// Identifies the share group member that owns a session.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Member {
     pub(crate) group: Arc<str>,
@@ -35,7 +36,7 @@ impl Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionId(u64);
 
-/// What a ShareFetch says about its session, and within which limits.
+/// The session fields of a ShareFetch request, and the limits that apply to it.
 pub(crate) struct SessionRequest {
     pub(crate) epoch: i32,
     pub(crate) connection: ConnectionId,
@@ -45,18 +46,19 @@ pub(crate) struct SessionRequest {
     pub(crate) partition_count_max: usize,
 }
 
-/// A session, for one fetch.
+/// The view of a session that one fetch uses.
 #[derive(Default)]
 pub(crate) struct Resolved {
-    /// In the order of this fetch.
+    /// The session's partitions, in the order in which this fetch reads them.
     pub(crate) partitions: Vec<TopicPartition>,
-    /// Those that were not in it before.
+    /// The partitions that this request added to the session.
     pub(crate) joined: Vec<TopicPartition>,
     is_open: Arc<AtomicBool>,
 }
 
 impl Resolved {
-    /// False once it is closed or replaced: what its fetch acquired then would reach nobody.
+    /// Returns false once the session is closed or replaced. Records acquired after that would never be
+    /// delivered.
     pub(crate) fn is_open(&self) -> bool {
         self.is_open.load(Ordering::SeqCst)
     }
@@ -107,11 +109,12 @@ impl Sessions {
         } else {
             return Err(ErrorCode::ShareSessionLimitReached);
         }
-        let session = self.by_member.get_mut(member).expect("it was just found or added");
+        let session = self.by_member.get_mut(member).expect("the session was just found or inserted");
         session.partitions.retain(|partition| !forgotten.contains(partition));
         session.partitions.extend(&joined);
         let mut partitions: Vec<_> = session.partitions.iter().copied().collect();
-        // Not by the epoch: with a ShareAcknowledge behind each fetch, one of two partitions would always be first (F7).
+        // Rotate by the fetch count, not by the epoch. If a ShareAcknowledge follows each fetch, rotating by
+        // the epoch would always put the same one of two partitions first.
         partitions.rotate_left(session.fetch_count % session.partitions.len().max(1));
         session.fetch_count = session.fetch_count.wrapping_add(1);
         Ok(Resolved { partitions, joined, is_open: session.is_open.clone() })
@@ -145,7 +148,7 @@ impl Sessions {
         ConnectionId(self.connection_count)
     }
 
-    /// Tells whose they were.
+    /// Closes all sessions that `connection` opened, and returns their members.
     pub(super) fn close_all_of(&mut self, connection: ConnectionId) -> Vec<Member> {
         self.by_member
             .extract_if(.., |_, session| session.connection == connection)
@@ -170,20 +173,21 @@ mod tests {
     }
 
     fn opened() -> (Sessions, Member) {
-        let (mut sessions, member) = (Sessions::default(), Member { group: "g".into(), id: "m".into() });
+        let mut sessions = Sessions::default();
+        let member = Member { group: "g".into(), id: "m".into() };
         sessions.fetch(&member, request(0, 0..2)).unwrap();
         (sessions, member)
     }
 
     #[test]
-    fn f1_behind_the_largest_epoch_comes_1() {
+    fn the_epoch_wraps_around_to_1() {
         let (mut sessions, member) = opened();
         sessions.by_member.get_mut(&member).unwrap().next_epoch = i32::MAX;
         assert_eq!([i32::MAX, 1].map(|epoch| sessions.advance(&member, epoch)), [Ok(()); 2]);
     }
 
     #[test]
-    fn a_session_does_not_grow_without_end() {
+    fn a_session_cannot_exceed_its_partition_limit() {
         let (mut sessions, member) = opened();
         assert_eq!(sessions.fetch(&member, request(1, 2..4)).err(), Some(ErrorCode::InvalidRequest));
         assert_eq!(sessions.fetch(&member, request(1, 0..3)).unwrap().joined.len(), 1);
