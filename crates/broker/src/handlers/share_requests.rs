@@ -1,4 +1,4 @@
-//! What the requests of share groups have in common.
+//! Helpers shared by the share group request handlers.
 
 use klamm_coordinator::group::share::is_served;
 use klamm_host::Host;
@@ -8,10 +8,10 @@ use klamm_protocol::ids::Uuid;
 use crate::broker::Broker;
 use crate::broker::share_partitions::sessions::{Member, TopicPartition};
 
-/// That of a UUID as people write it.
+/// The length of a UUID in its canonical text form.
 const MEMBER_ID_LENGTH_MAX: usize = 36;
 
-/// Who sends a ShareFetch or a ShareAcknowledge.
+/// Validates and returns the member that sent a ShareFetch or ShareAcknowledge request.
 pub(super) fn member<H: Host>(
     broker: &Broker<H>,
     group: Option<&str>,
@@ -25,7 +25,8 @@ pub(super) fn member<H: Host>(
     Ok(Member { group: group.into(), id: id.into() })
 }
 
-/// Takes the acknowledgements out of either request, with an entry for each partition that it names.
+/// Takes the acknowledgements out of a ShareFetch or ShareAcknowledge request. The result has an entry for
+/// every partition that the request names.
 macro_rules! said {
     ($request:expr) => {{
         use klamm_coordinator::share_partition::Acknowledgement;
@@ -34,13 +35,13 @@ macro_rules! said {
         let mut batches = std::collections::BTreeMap::<_, Vec<_>>::new();
         for topic in std::mem::take(&mut $request.topics) {
             for partition in topic.partitions {
-                let of = (TopicId(topic.topic_id), PartitionIndex(partition.partition_index));
-                let said = partition.acknowledgement_batches.into_iter().map(|batch| Acknowledgement {
+                let key = (TopicId(topic.topic_id), PartitionIndex(partition.partition_index));
+                let acks = partition.acknowledgement_batches.into_iter().map(|batch| Acknowledgement {
                     first: Offset(batch.first_offset),
                     last: Offset(batch.last_offset),
                     types: batch.acknowledge_types,
                 });
-                batches.entry(of).or_default().extend(said);
+                batches.entry(key).or_default().extend(acks);
             }
         }
         let is_final =
@@ -50,7 +51,8 @@ macro_rules! said {
 }
 pub(super) use said;
 
-/// Answers that are ordered by partition, as what `topic` makes of those of each topic.
+/// Groups partition results by topic, and calls `topic` to build each topic's entry. The input must be sorted
+/// by topic and partition.
 pub(super) fn by_topic<P, T>(
     answers: impl IntoIterator<Item = (TopicPartition, P)>,
     topic: impl Fn(Uuid, Vec<P>) -> T,

@@ -1,8 +1,8 @@
-//! StreamsGroupDescribe, versions 0 and 1: streams groups (KIP-1071) with their members.
+//! StreamsGroupDescribe, versions 0 and 1 (KIP-1071): describes streams groups and their members.
 //!
-//! - 1: the assignor's name, and a description of the processors, which only a plug-in of Kafka's stores.
+//! Version 1 adds the assignor's name and a topology description, which Kafka stores only through a plug-in.
 //!
-//! UNSUPPORTED_VERSION where streams groups are switched off, INVALID_GROUP_ID for an empty id.
+//! Returns UNSUPPORTED_VERSION if streams groups are disabled, and INVALID_GROUP_ID for an empty group id.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;
@@ -16,7 +16,7 @@ use super::coordinated::serves_streams_groups;
 use super::distinct::distinct_groups;
 use klamm_host::Host;
 
-/// There is no description of the topology.
+/// The status code which says that no topology description is stored.
 const NOT_STORED: i8 = 1;
 
 pub(super) async fn handle<H: Host>(

@@ -1,10 +1,13 @@
-//! StreamsGroupHeartbeat, versions 0 and 1 (KIP-1071): a thread of a Streams application joins, lives, reports and
-//! leaves. Internal topics that its group lacks are created if it has the right to; its status says why not.
+//! StreamsGroupHeartbeat, versions 0 and 1 (KIP-1071): a Kafka Streams thread joins its group, stays alive,
+//! reports its tasks and leaves.
 //!
-//! - 1: the acceptable recovery lag, and a status for missing client tags.
+//! The handler creates the group's missing internal topics if the member is authorized to create them. If it
+//! cannot, the status in the response gives the reason.
 //!
-//! UNSUPPORTED_VERSION where streams groups are switched off; else the errors of the group
-//! (`klamm_coordinator::group::streams`), and NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+//! Version 1 adds the acceptable recovery lag and a status for missing client tags.
+//!
+//! Returns UNSUPPORTED_VERSION if streams groups are disabled. The other errors are those of the group (see
+//! `klamm_coordinator::group::streams`), NOT_COORDINATOR and COORDINATOR_LOAD_IN_PROGRESS.
 
 use klamm_cluster::acl::Operation;
 use klamm_cluster::controller::{CreateTopics, NewTopic, RECORDS_PER_BATCH_MAX};
@@ -20,7 +23,7 @@ use super::coordinated::{client, serves_streams_groups};
 use super::create_topics;
 use klamm_host::Host;
 
-/// Failures that a status names.
+/// The maximum number of failed topics that a status message lists.
 const NAMED_MAX: usize = 3;
 
 pub(super) async fn handle<H: Host>(
@@ -47,7 +50,10 @@ pub(super) async fn handle<H: Host>(
     answer.response
 }
 
-/// A lack of rights or quota is the member's own matter; what the controller refuses the whole group is told.
+/// Creates missing internal topics.
+///
+/// An authorization or quota failure is reported only to this member. A rejection by the controller is
+/// reported to the whole group.
 async fn create<H: Host>(
     cx: &Context<H>,
     group_id: &WireStr,
@@ -61,9 +67,10 @@ async fn create<H: Host>(
             return Err(format!("Unauthorized to CREATE on topics {}.", denied.join(", ")));
         }
     }
-    // What is over the member's quota, or too much for one request, is created by a later heartbeat.
+    // A later heartbeat creates the topics that exceed the member's quota or do not fit into one request.
     topics.truncate(first_portion(topics.iter().map(|topic| topic.partition_count)));
-    let (image, layers) = (cx.broker.image.load_full(), cx.broker.layers.load_full());
+    let image = cx.broker.image.load_full();
+    let layers = cx.broker.layers.load_full();
     let mut mutations = cx.account.mutations(true, cx.broker.host.mono());
     topics.retain(|topic| mutations.admit(create_topics::partition_count(topic, &image, &layers)));
     if topics.is_empty() {
@@ -74,7 +81,7 @@ async fn create<H: Host>(
         create_topics::create(&cx.broker.controller, CreateTopics { topics, validate_only: false }).await;
     mutations.settle(results.iter().flat_map(|(_, result)| result).map(|it| it.partition_count as u64).sum());
     let failures = results.into_iter().filter_map(|(name, result)| {
-        // Another member may have been faster: that is as good.
+        // Another member may have created the topic first, which counts as success.
         let error = result.err().filter(|error| error.code != ErrorCode::TopicAlreadyExists)?;
         Some(format!("{name} ({})", error.message.as_deref().unwrap_or(error.code.name())))
     });
@@ -86,13 +93,14 @@ async fn create<H: Host>(
             format!("Creation failed: {} and {} more.", failures[..NAMED_MAX].join(", "), count - NAMED_MAX)
         }
     };
-    // A coordinator that has not heard of it only lets the next member try sooner.
+    // If this report is lost, the only effect is that the next member retries sooner.
     let question = questions::streams_topics_refused(group_id.clone(), reason.clone());
     let _ = cx.broker.coordinators.groups.ask(group_id, question).await;
     Err(reason)
 }
 
-/// How many topics of these sizes the controller takes at once; one at least, so that it says what is wrong with it.
+/// Returns how many topics with these partition counts fit into one controller request. The result is at
+/// least 1, so that the controller reports the error for an oversized topic.
 fn first_portion(partition_counts: impl Iterator<Item = i32>) -> usize {
     let totals = partition_counts.scan(0, |total, count| {
         *total += i64::from(count);
@@ -106,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn k5_more_partitions_than_one_request_may_have_come_in_portions() {
+    fn topics_that_exceed_one_request_are_created_in_chunks() {
         let portions =
             [&[512; 20][..], &[5_000; 2], &[10_001, 1]].map(|all| first_portion(all.iter().copied()));
         assert_eq!(portions, [19, 2, 1]);

@@ -1,10 +1,14 @@
-//! SyncGroup, versions 0 to 5: the leader hands in what each member of a classic group gets, and everybody gets it.
+//! SyncGroup, versions 0 to 5: the leader of a classic group submits the assignments, and every member
+//! receives its own.
 //!
-//! - 3: static members. 5: the protocol's type and name are required (KIP-559).
+//! - Version 3 adds static members.
+//! - Version 5 requires the protocol type and name (KIP-559).
 //!
-//! The answer waits for the leader. Its errors are those of the group, INCONSISTENT_GROUP_PROTOCOL for a type or a
-//! name that is missing, UNKNOWN_SERVER_ERROR for more than one batch of the internal topic takes, and NOT_COORDINATOR
-//! or COORDINATOR_LOAD_IN_PROGRESS.
+//! The response waits for the leader's request. Besides the errors of the group, the handler returns:
+//!
+//! - INCONSISTENT_GROUP_PROTOCOL if the protocol type or name is missing.
+//! - UNKNOWN_SERVER_ERROR if the assignments do not fit into one batch of the internal topic.
+//! - NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;
@@ -13,7 +17,7 @@ use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use super::context::Context;
 use klamm_host::Host;
 
-/// From here on a member says which protocol it believes in.
+/// The first version in which a member must send the protocol type and name.
 const PROTOCOL_VERSION_MIN: i16 = 5;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, request: SyncGroupRequest) -> SyncGroupResponse {
@@ -22,7 +26,7 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: SyncGroupRequest) -
     if cx.version >= PROTOCOL_VERSION_MIN && lacks_protocol {
         return failed(ErrorCode::InconsistentGroupProtocol);
     }
-    // It may wait for long, and a slice would keep the whole frame.
+    // Copy the id, because the request may wait for a long time and a slice would keep the whole frame alive.
     let group_id = String::from(&request.group_id);
     let answer = cx.broker.coordinators.groups.ask(&group_id, questions::sync_group(request)).await;
     answer.unwrap_or_else(failed)

@@ -1,5 +1,7 @@
-//! GetTelemetrySubscriptions and PushTelemetry, version 0 (KIP-714). Kafka serves them only with a plug-in; here
-//! `/metrics` takes its place, and they are advertised while there is a subscription.
+//! GetTelemetrySubscriptions and PushTelemetry, version 0 (KIP-714).
+//!
+//! Kafka serves these APIs only with a plug-in. Klamm exports the metrics at `/metrics` instead, and
+//! advertises the APIs while a subscription exists.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use klamm_protocol::records::{Codec, CodecError, Scratch, decompress};
 use super::context::Context;
 use crate::observability::telemetry::{Report, Wanted};
 
-/// The best first.
+/// The accepted codecs, in order of preference.
 const CODECS: [Codec; 4] = [Codec::Zstd, Codec::Lz4, Codec::Gzip, Codec::Snappy];
 
 pub(super) async fn subscriptions<H: Host>(
@@ -36,7 +38,7 @@ pub(super) async fn subscriptions<H: Host>(
         accepted_compression_types: CODECS.map(|codec| codec as i8).into(),
         push_interval_ms: wanted.interval_ms.cast_signed(),
         telemetry_max_bytes: bytes_max(&cx) as i32,
-        // A client pushes to one broker after the other: differences add up over all of them.
+        // A client pushes to different brokers over time, and deltas can be summed across all of them.
         delta_temporality: true,
         requested_metrics: wanted.metrics.into_iter().map(Into::into).collect(),
         ..Default::default()
@@ -51,30 +53,36 @@ pub(super) async fn push<H: Host>(cx: Context<H>, request: PushTelemetryRequest)
 }
 
 async fn take<H: Host>(cx: &Context<H>, request: PushTelemetryRequest) -> Result<(), ErrorCode> {
-    let (id, broker, bytes_max) = (request.client_instance_id, &cx.broker, bytes_max(cx));
-    let (wanted, now) = (wanted(cx, id), broker.host.mono());
-    let codec = broker.telemetry.clients().push(&request, &wanted, now)?;
+    let id = request.client_instance_id;
+    let broker = &cx.broker;
+    let bytes_max = bytes_max(cx);
+    let subscription = wanted(cx, id);
+    let now = broker.host.mono();
+    let codec = broker.telemetry.clients().push(&request, &subscription, now)?;
     if request.metrics.len() > bytes_max {
         return Err(ErrorCode::TelemetryTooLarge);
     }
-    if request.metrics.is_empty() || wanted.metrics.is_empty() {
+    if request.metrics.is_empty() || subscription.metrics.is_empty() {
         return Ok(());
     }
-    let until = wanted.forgotten_at(now);
-    // Unpacked it may be no larger (CVE-2026-111073).
+    let expires_at = subscription.forgotten_at(now);
+    // The limit also applies to the decompressed size (CVE-2026-111073).
     let read = move || match decompress(codec, &request.metrics, bytes_max, &mut Scratch::default()) {
-        Ok(data) => Report::read(&data, |name| wanted.includes(name)).map_err(|_| ErrorCode::InvalidRecord),
+        Ok(data) => {
+            Report::read(&data, |name| subscription.includes(name)).map_err(|_| ErrorCode::InvalidRecord)
+        }
         Err(CodecError::TooLarge { .. }) => Err(ErrorCode::TelemetryTooLarge),
         Err(_) => Err(ErrorCode::InvalidRecord),
     };
     let report = cx.account.offload(&broker.host, Pool::Cpu, read).await?;
     let connection = Arc::downgrade(&cx.client_software);
-    broker.telemetry.series().take(id, [&cx.client_id, software(cx)[0]], report, connection, now..until);
+    broker.telemetry.series().take(id, [&cx.client_id, software(cx)[0]], report, connection, now..expires_at);
     Ok(())
 }
 
 fn wanted<H: Host>(cx: &Context<H>, id: Uuid) -> Wanted {
-    let ([name, version], port) = (software(cx), cx.client_port.to_string());
+    let [name, version] = software(cx);
+    let port = cx.client_port.to_string();
     cx.broker.telemetry.wanted(
         &cx.broker.image.load(),
         [&id.to_string(), &cx.client_id, name, version, cx.session.asker.host(), &port],

@@ -1,24 +1,30 @@
-//! TxnOffsetCommit, versions 0 to 6: a group's offsets that count once the producer's transaction commits.
+//! TxnOffsetCommit, versions 0 to 6: commits group offsets that take effect when the producer's transaction
+//! commits.
 //!
-//! The group's partition of `__consumer_offsets` must be in the transaction, as any that is written.
+//! Like any partition that the transaction writes to, the group's `__consumer_offsets` partition must be part
+//! of it.
 //!
-//! - 2: COORDINATOR_LOAD_IN_PROGRESS; before COORDINATOR_NOT_AVAILABLE. 3: members (KIP-447).
-//! - 4: TRANSACTION_ABORTABLE. 5: adds the group's partition to the transaction by itself (KIP-890).
-//! - 6: topics by id; GROUP_ID_NOT_FOUND and STALE_MEMBER_EPOCH, before ILLEGAL_GENERATION.
+//! - Version 2 adds COORDINATOR_LOAD_IN_PROGRESS. Older versions get COORDINATOR_NOT_AVAILABLE.
+//! - Version 3 adds group membership (KIP-447).
+//! - Version 4 adds TRANSACTION_ABORTABLE.
+//! - Version 5 adds the group's partition to the transaction implicitly (KIP-890).
+//! - Version 6 uses topic ids, and adds GROUP_ID_NOT_FOUND and STALE_MEMBER_EPOCH. Older versions get
+//!   ILLEGAL_GENERATION.
 //!
 //! | error | when |
 //! |---|---|
-//! | UNKNOWN_TOPIC_ID | from version 6, no such topic; the others are committed |
-//! | UNKNOWN_TOPIC_OR_PARTITION | no such partition; the others are committed |
-//! | INVALID_GROUP_ID | an empty group id |
-//! | OFFSET_METADATA_TOO_LARGE | longer than `offset.metadata.max.bytes` |
-//! | UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION, FENCED_INSTANCE_ID | what the group says of the member |
-//! | INVALID_PRODUCER_EPOCH, INVALID_PRODUCER_ID_MAPPING | the producer was replaced; is another one, or none |
-//! | TRANSACTION_ABORTABLE, before version 4 INVALID_TXN_STATE | the offsets were not added to the transaction |
-//! | INVALID_TXN_STATE | the transaction ended meanwhile |
-//! | CONCURRENT_TRANSACTIONS | the one before is not wholly ended |
-//! | UNKNOWN_SERVER_ERROR | all of it, with metadata and names, is more than `max.message.bytes` of the internal topic |
-//! | NOT_COORDINATOR, COORDINATOR_NOT_AVAILABLE, COORDINATOR_LOAD_IN_PROGRESS | not here, or not yet |
+//! | UNKNOWN_TOPIC_ID | the topic does not exist (from version 6); the other offsets are committed |
+//! | UNKNOWN_TOPIC_OR_PARTITION | the partition does not exist; the other offsets are committed |
+//! | INVALID_GROUP_ID | the group id is empty |
+//! | OFFSET_METADATA_TOO_LARGE | the metadata is longer than `offset.metadata.max.bytes` |
+//! | UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION, FENCED_INSTANCE_ID | the group rejects the member |
+//! | INVALID_PRODUCER_EPOCH | the producer was fenced |
+//! | INVALID_PRODUCER_ID_MAPPING | the producer id is wrong or missing |
+//! | TRANSACTION_ABORTABLE, or INVALID_TXN_STATE before version 4 | the offsets were not added to the transaction |
+//! | INVALID_TXN_STATE | the transaction ended while the request was in progress |
+//! | CONCURRENT_TRANSACTIONS | the previous transaction has not completed yet |
+//! | UNKNOWN_SERVER_ERROR | the offsets, with their metadata and names, exceed `max.message.bytes` of the internal topic |
+//! | NOT_COORDINATOR, COORDINATOR_NOT_AVAILABLE, COORDINATOR_LOAD_IN_PROGRESS | this broker is not the coordinator, or is not ready yet |
 
 use std::collections::BTreeMap;
 
@@ -40,11 +46,11 @@ use crate::request;
 use crate::transactions::admission::{Claim, ClientLevel, admit};
 use klamm_host::Host;
 
-/// From here on a client knows COORDINATOR_LOAD_IN_PROGRESS.
+/// The first version in which clients understand COORDINATOR_LOAD_IN_PROGRESS.
 const LOADING_VERSION_MIN: i16 = 2;
-/// From here on topics have ids in place of names.
+/// The first version that identifies topics by id instead of by name.
 const TOPIC_ID_VERSION_MIN: i16 = 6;
-/// A coordinator's records have none.
+/// Records written by a coordinator have no sequence number.
 const NO_SEQUENCE: i32 = -1;
 
 pub(super) async fn handle<H: Host>(
@@ -84,7 +90,8 @@ async fn commit<H: Host>(
         return Err(ErrorCode::InvalidGroupId);
     }
     if request.producer_id < 0 || request.producer_epoch < 0 {
-        // Nobody could end its transaction, and nobody else is asked while verification is off.
+        // Such a transaction could never be ended, and no other check catches this if verification is
+        // disabled.
         return Err(ErrorCode::InvalidProducerIdMapping);
     }
     let shard = broker.coordinators.groups.of_key(&request.group_id).ok_or(ErrorCode::NotCoordinator)?;
@@ -102,7 +109,7 @@ async fn commit<H: Host>(
     }
 }
 
-/// What a group's coordinator says of errors of the log and of the network.
+/// Maps log and network errors to the errors that a group coordinator returns for them.
 fn for_client(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NetworkException => ErrorCode::CoordinatorLoadInProgress,
@@ -111,7 +118,7 @@ fn for_client(error: ErrorCode) -> ErrorCode {
     }
 }
 
-/// Gives each topic its name; one that is not there has none.
+/// Resolves topic ids to names. An unknown topic gets an empty name.
 fn name_topics(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
     for topic in &mut request.topics {
         let known = image.topic(TopicId(topic.topic_id));
@@ -119,7 +126,7 @@ fn name_topics(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
     }
 }
 
-/// Takes out what is not there.
+/// Removes unknown topics and partitions from the request.
 fn take_unknown(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
     request.topics.retain_mut(|topic| {
         let Some(known) = image.topic_by_name(&topic.name) else { return false };
@@ -133,7 +140,8 @@ fn all_failed(topics: &[TxnOffsetCommitRequestTopic], error: ErrorCode) -> Vec<T
     each_partition(topics, |_, _| error.code())
 }
 
-/// Every partition that was asked for, in order: with its answer, or else as one that is not there.
+/// Builds a response with every requested partition, in request order. A partition without a result is
+/// reported as unknown.
 fn response(
     asked: &[TxnOffsetCommitRequestTopic],
     answered: &[TxnOffsetCommitResponseTopic],

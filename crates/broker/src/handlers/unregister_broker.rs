@@ -1,4 +1,4 @@
-//! UnregisterBroker, version 0 (KIP-631). The controller decides.
+//! UnregisterBroker, version 0 (KIP-631). The controller handles the request.
 
 use klamm_cluster::controller::questions;
 use klamm_protocol::error_code::ErrorCode;

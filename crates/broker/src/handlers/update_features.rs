@@ -1,4 +1,4 @@
-//! UpdateFeatures, versions 0 to 2 (KIP-584, KIP-1022). The controller decides.
+//! UpdateFeatures, versions 0 to 2 (KIP-584, KIP-1022). The controller handles the request.
 
 use klamm_cluster::controller::{ApiError, FeatureUpdate, UpdateFeatures, questions};
 use klamm_cluster::features::KRAFT_VERSION;
@@ -12,19 +12,21 @@ use klamm_protocol::messages::update_features::{
 use super::context::AdminContext;
 use crate::request::{CloseReason, told};
 
-/// The types of an update that allow a lower level: safe and unsafe.
+/// The upgrade types that allow a lower level: safe downgrade and unsafe downgrade.
 const DOWNGRADES: [i8; 2] = [2, 3];
 
-/// On a node that is its own controller.
+/// Handles the request on a standalone node, which is its own controller.
 pub(super) async fn alone<H: Host>(
     cx: AdminContext<H>,
     request: UpdateFeaturesRequest,
 ) -> Result<UpdateFeaturesResponse, CloseReason> {
     let command = command(&request, vec![cx.config.node_id]);
-    // It is about voters that come and go. An upgrade to a release names it among the others, and is not to fail for that.
+    // `kraft.version` enables dynamic voters, which a standalone node does not have. It is rejected only when
+    // requested alone, because an upgrade to a release lists it with the other features and must not fail.
     let result = match &command.updates[..] {
         [only] if only.name == KRAFT_VERSION && only.level > 0 => {
-            let why = "A node that is its own controller has no voters to change; start it as one of a cluster first.";
+            let why = "A standalone node has no voters to change. Start it as part of a cluster before \
+                 upgrading kraft.version.";
             Err(ApiError::new(ErrorCode::InvalidUpdateVersion, why))
         }
         _ => cx.decide(questions::update_features(command)).await?,

@@ -1,20 +1,22 @@
-//! WriteTxnMarkers, versions 1 and 2: a transaction coordinator, or an operator who ends a hanging
-//! transaction, has markers written.
+//! WriteTxnMarkers, versions 1 and 2: writes transaction markers for a transaction coordinator, or for an
+//! operator who aborts a hanging transaction.
 //!
-//! - 2: the version of the transaction, which decides the markers' epochs (KIP-1228); before 0.
+//! Version 2 adds the transaction version, which determines the markers' epochs (KIP-1228). Version 1 implies
+//! transaction version 0.
 //!
-//! A partition that a marker names twice gets it once, and one answer; answers come by name and index.
+//! A partition that is listed twice for a marker gets the marker once and has one result. Results are sorted
+//! by topic name and partition index.
 //!
 //! | error | when |
 //! |---|---|
-//! | UNKNOWN_TOPIC_OR_PARTITION | no such partition, or its log directory has failed |
-//! | INVALID_PRODUCER_EPOCH | the producer has gone on |
+//! | UNKNOWN_TOPIC_OR_PARTITION | the partition does not exist, or its log directory has failed |
+//! | INVALID_PRODUCER_EPOCH | the producer has moved on to a later epoch |
 //! | TRANSACTION_COORDINATOR_FENCED | a later coordinator has written a marker |
-//! | NOT_LEADER_OR_FOLLOWER | the partition moves, or its group coordinator loads |
-//! | NOT_ENOUGH_REPLICAS | the partition is under `min.insync.replicas` |
-//! | REQUEST_TIMED_OUT | the markers were not all committed within `request.timeout.ms` |
-//! | INVALID_TOPIC_EXCEPTION | an internal topic but `__consumer_offsets` |
-//! | INVALID_REQUEST | a marker of no producer, or of no version of transactions |
+//! | NOT_LEADER_OR_FOLLOWER | the partition is moving, or its group coordinator is loading |
+//! | NOT_ENOUGH_REPLICAS | the ISR is smaller than `min.insync.replicas` |
+//! | REQUEST_TIMED_OUT | not all markers were committed within `request.timeout.ms` |
+//! | INVALID_TOPIC_EXCEPTION | the topic is an internal topic other than `__consumer_offsets` |
+//! | INVALID_REQUEST | the marker has no valid producer or transaction version |
 
 use std::collections::BTreeMap;
 
@@ -74,7 +76,7 @@ pub(super) async fn handle<H: Host>(
     response
 }
 
-/// A marker and where it goes: into each partition once, as in Kafka.
+/// A marker and its target partitions. As in Kafka, each partition gets the marker once.
 #[derive(Clone)]
 struct Entry {
     producer_id: i64,
@@ -84,7 +86,8 @@ struct Entry {
 
 impl From<WritableTxnMarker> for Entry {
     fn from(entry: WritableTxnMarker) -> Self {
-        let (producer_id, marker) = (entry.producer_id, marker_of(&entry));
+        let producer_id = entry.producer_id;
+        let marker = marker_of(&entry);
         let topics = entry.topics.into_iter().map(|topic| (topic.name, topic.partition_indexes));
         Self { producer_id, marker, topics: distinct_partitions(topics) }
     }
@@ -99,7 +102,7 @@ impl Entry {
     }
 }
 
-/// `None` for one that no log may have.
+/// Returns `None` for an invalid marker, which must not be written to any log.
 fn marker_of(entry: &WritableTxnMarker) -> Option<Marker> {
     let is_possible = entry.producer_id >= 0 && entry.producer_epoch >= 0 && entry.transaction_version >= 0;
     is_possible.then(|| Marker {
@@ -115,7 +118,7 @@ fn code(result: &Result<(), MarkerError>) -> ErrorCode {
     match result {
         Ok(()) => ErrorCode::None,
         Err(MarkerError::UnknownPartition) => ErrorCode::UnknownTopicOrPartition,
-        // Kafka knows no partition of a failed directory here.
+        // Kafka reports a partition in a failed log directory as unknown for this API.
         Err(MarkerError::Unavailable(ErrorCode::KafkaStorageError)) => ErrorCode::UnknownTopicOrPartition,
         Err(MarkerError::Refused(error) | MarkerError::Unavailable(error)) => *error,
     }

@@ -1,7 +1,8 @@
-//! The controller of a quorum, as long as this node leads it.
+//! The active controller, which runs while this node leads the quorum.
 //!
-//! It decides at the end of the log; [`super::member`] writes its decisions and says what is
-//! committed. With the epoch it ends, and whoever waits hears that another controller has to be asked.
+//! The controller makes decisions against the state at the log end offset. [`super::member`] writes the
+//! resulting records and reports which of them are committed. The controller stops when the leader epoch
+//! ends, and waiting callers then get an error that directs them to another controller.
 
 use klamm_cluster::controller::questions::Question;
 use klamm_cluster::controller::{Controller, ControllerCommand};
@@ -14,10 +15,10 @@ use super::error::Unanswered;
 use super::log::MetadataLog;
 use klamm_host::Host;
 
-/// Commands that wait at most; more callers wait for room.
+/// The maximum number of queued commands. Further callers wait until the queue has space.
 const QUEUE_COMMANDS_MAX: usize = 1_024;
 
-/// The controller of one epoch.
+/// A handle to the controller of one leader epoch.
 #[derive(Clone)]
 pub(crate) struct ActiveController {
     pub(crate) epoch: LeaderEpoch,
@@ -26,8 +27,10 @@ pub(crate) struct ActiveController {
 }
 
 impl ActiveController {
-    /// Starts `controller`, which knows everything below `end`, where the log ends. A cluster that nobody has led begins with
-    /// `bootstrap`, or with what formatting would have left.
+    /// Starts `controller`, which must have replayed all records below the log end offset `end`.
+    ///
+    /// A cluster that has never had a leader is initialized with the `bootstrap` records or, if there are
+    /// none, with the records that formatting would have written.
     pub(super) fn start<H: Host>(
         host: &H,
         controller: Controller,
@@ -37,7 +40,7 @@ impl ActiveController {
     ) -> Self {
         let log = MetadataLog::new(end);
         let (commands, asked) = mpsc::channel(QUEUE_COMMANDS_MAX);
-        // Before anything that others ask.
+        // These are queued before any command from a caller.
         let first = [
             ControllerCommand::AbortOpenTransaction,
             ControllerCommand::Bootstrap(bootstrap),
@@ -51,12 +54,12 @@ impl ActiveController {
         Self { epoch, log, commands }
     }
 
-    /// This node leads no more.
+    /// Returns whether this node has stopped leading the quorum.
     pub(crate) fn has_ended(&self) -> bool {
         self.log.has_ended() || self.commands.is_closed()
     }
 
-    /// The answer to `question`, once what it wrote is committed.
+    /// Sends a request to the controller, and returns the response once its records are committed.
     pub(crate) async fn ask<A>(&self, question: Question<A>) -> Result<A, Unanswered> {
         let answer = self.decide(question.command).await?;
         Ok((question.answer)(answer.reply))

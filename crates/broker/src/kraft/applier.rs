@@ -1,13 +1,17 @@
-//! Makes this broker's partitions and configurations follow the metadata. What happens to a partition's files and role
-//! is in `partitions`.
+//! Applies metadata images to this broker's partitions and configuration. The `partitions` module handles the
+//! files and the role of each partition.
 //!
-//! Called with each new image, which it compares with the one that it published last: the next one of the log, a
-//! snapshot that came much later, the first one of all. File work runs where it may block; the index of topics is
-//! published at the end, so that a client which was told of a topic finds it.
+//! The applier compares each new image with the one that it published last. The new image may be the next one
+//! in the log, a much later snapshot, or the first image after startup. File operations run on threads that
+//! may block. The topic index is published last, so that a client that has learned of a topic can find it.
 //!
-//! **Invariants:** one task calls it; a partition's directory exists durably before the
-//! partition is published; a topic that cannot be opened is published as offline; topics that did not change are not
-//! looked at, unless a configuration of all of them did (`broker/src/metadata/applier/tests.rs`).
+//! **Invariants:**
+//!
+//! - Only one task calls the applier.
+//! - A partition's directory is durable before the partition is published.
+//! - A topic that cannot be opened is published as offline.
+//! - Unchanged topics are not touched, unless a default for all topics changed (tested in
+//!   `applier/tests.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +32,7 @@ use klamm_storage::shared::SharedPartitions;
 
 mod partitions;
 
-/// What every part of the broker reads, and only the applier writes.
+/// The state that only the applier writes and every part of the broker reads.
 #[derive(Clone)]
 pub(crate) struct Published {
     pub(crate) image: Arc<ArcSwap<MetadataImage>>,
@@ -37,7 +41,7 @@ pub(crate) struct Published {
     pub(crate) shared: Arc<SharedPartitions>,
 }
 
-/// The applier.
+/// Applies metadata images to this broker.
 pub(crate) struct Applier<H: Host> {
     host: H,
     node: NodeId,
@@ -58,20 +62,20 @@ impl<H: Host> Applier<H> {
         Self { host, node, dirs, published, coordinators, deletions: Deletions::default() }
     }
 
-    /// Follows from nothing to `image`: at start.
+    /// Applies the first image at startup.
     pub(crate) async fn load(&self, image: &MetadataImage) {
         self.follow(image).await;
         self.remove_later(self.dirs.take_marked());
     }
 
-    /// Follows to `image` from the last one.
+    /// Applies the changes between the last published image and `image`.
     pub(crate) async fn follow(&self, image: &MetadataImage) {
         let delta = Arc::new(MetadataDelta::between(&self.published.image.load(), image));
         let is_for_all = self.follow_layers(image, &delta);
         let mut index = TopicIndex::clone(&self.published.topics.load());
         for id in delta.topics_deleted.keys() {
             if let Some(topic) = index.remove(*id) {
-                // Out of sight first: nobody finds it while its files go.
+                // Unpublish the topic first, so that no request finds it while its files are deleted.
                 self.published.topics.store(Arc::new(index.clone()));
                 self.delete_all(&topic).await;
             }
@@ -105,7 +109,8 @@ impl<H: Host> Applier<H> {
         self.coordinators.follow(&self.published.topics.load(), &self.published.layers.load(), &delta);
     }
 
-    /// Who is fenced or stops holds back nothing that is led here.
+    /// Updates the ISR eligibility of changed brokers, so that a fenced or stopping broker does not hold back
+    /// the partitions that this broker leads.
     fn follow_brokers(&self, image: &MetadataImage, delta: &MetadataDelta) {
         let others: Vec<NodeId> =
             delta.brokers_changed.iter().copied().filter(|node| *node != self.node).collect();
@@ -125,9 +130,10 @@ impl<H: Host> Applier<H> {
         self.deletions.add(&self.host, &self.dirs, marked, due);
     }
 
-    /// Publishes what the cluster and this node are configured to; true if that has changed.
+    /// Publishes the dynamic cluster-wide and per-broker configuration. Returns whether it changed.
     fn follow_layers(&self, image: &MetadataImage, delta: &MetadataDelta) -> bool {
-        let (cluster, own) = (ConfigResource::broker_default(), ConfigResource::broker(self.node));
+        let cluster = ConfigResource::broker_default();
+        let own = ConfigResource::broker(self.node);
         let has_changed = delta.configs_changed.contains(&cluster) || delta.configs_changed.contains(&own);
         if has_changed {
             let mut layers = ConfigLayers::clone(&self.published.layers.load());
@@ -139,7 +145,8 @@ impl<H: Host> Applier<H> {
         has_changed
     }
 
-    /// `is_for_all` if the layers below the topics' own configuration have changed.
+    /// Applies changed topic configurations. `defaults_changed` means that a layer below the topic
+    /// configuration changed, which affects every topic.
     async fn follow_configs(
         &self,
         image: &MetadataImage,
@@ -193,7 +200,7 @@ impl<H: Host> Applier<H> {
     }
 }
 
-/// The dynamic values of a resource.
+/// Returns the dynamic configuration of a resource.
 pub(crate) fn values(image: &MetadataImage, resource: &ConfigResource) -> BTreeMap<String, String> {
     let values = image.config(resource).into_iter().flatten();
     values.map(|(name, value): (&Arc<str>, &Arc<str>)| (name.to_string(), value.to_string())).collect()

@@ -1,7 +1,7 @@
-//! How everybody asks the controller, wherever it is.
+//! The client through which the broker calls the controller, whether it is local or remote.
 //!
-//! **Invariant:** an answer comes once what it says is committed and this broker's partitions follow it: who was told of a
-//! new topic finds it here.
+//! **Invariant:** a call returns only after its records are committed and applied to this broker's
+//! partitions. A client that is told that a topic was created therefore finds the topic on this broker.
 
 use std::sync::Arc;
 
@@ -17,20 +17,20 @@ use super::follower::FollowerHandle;
 use super::remote::RemoteController;
 use klamm_host::Host;
 
-/// Asks the controller.
+/// A client for the controller.
 #[derive(Clone)]
 pub(crate) enum ControllerClient<H: Host> {
-    /// The controller of a single node, which is called directly instead of over a listener.
+    /// The controller of a standalone node, which is called directly instead of through a listener.
     Local(LocalController),
-    /// That of the cluster that this broker has joined: it is told what a broker says of itself, and asked for topics that
-    /// clients use. What clients ask of a controller is forwarded instead.
+    /// The controller of the cluster that this broker has joined. The broker uses it to report its own state
+    /// and to auto-create topics. Admin requests from clients are forwarded instead.
     Remote(Arc<RemoteController<H>>),
-    /// The one that leads a quorum, in this process: for those who ask it over its own listener.
+    /// The active controller in this process. It serves the requests that arrive on the controller listener.
     Active(ActiveController),
 }
 
 impl<H: Host> ControllerClient<H> {
-    /// The answer to `question`.
+    /// Sends a request to the controller and returns its response.
     pub(crate) async fn ask<A>(&self, question: Question<A>) -> Result<A, Unanswered> {
         let reply = match self {
             Self::Active(controller) => return controller.ask(question).await,
@@ -40,7 +40,7 @@ impl<H: Host> ControllerClient<H> {
         Ok((question.answer)(reply))
     }
 
-    /// The answer to `question`, if it comes before `deadline`.
+    /// Like [`Self::call`], but stops waiting at `deadline`. The request may still take effect.
     pub(crate) async fn ask_by<A>(
         &self,
         host: &H,
@@ -53,7 +53,7 @@ impl<H: Host> ControllerClient<H> {
         }
     }
 
-    /// True if nothing can be decided until a restart.
+    /// Returns whether the controller is unusable until the node restarts.
     pub(crate) fn has_failed(&self) -> bool {
         match self {
             Self::Local(controller) => controller.has_failed(),
@@ -62,7 +62,7 @@ impl<H: Host> ControllerClient<H> {
         }
     }
 
-    /// The controller, if it is another node.
+    /// Returns the remote controller, if this client calls it over the network.
     pub(crate) fn remote(&self) -> Option<&Arc<RemoteController<H>>> {
         match self {
             Self::Local(_) | Self::Active(_) => None,
@@ -70,7 +70,7 @@ impl<H: Host> ControllerClient<H> {
         }
     }
 
-    /// The part in the quorum that this node leads, if it does.
+    /// Returns the quorum state of a standalone node, or `None` in a cluster.
     pub(crate) fn leadership(&self) -> Option<QuorumLeadership> {
         match self {
             Self::Local(controller) => Some(QuorumLeadership {
@@ -82,15 +82,15 @@ impl<H: Host> ControllerClient<H> {
     }
 }
 
-/// A single node's position in its quorum of one, which it leads for as long as it runs.
+/// The state of a standalone node in its quorum of one, which it leads for as long as it runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QuorumLeadership {
     pub(crate) epoch: LeaderEpoch,
-    /// Unassigned in a static quorum.
+    /// The voter's directory id, which is unassigned in a static quorum.
     pub(crate) voter_directory: DirectoryId,
 }
 
-/// The controller of a single node, together with the follower that applies its decisions to the broker.
+/// The controller of a standalone node, together with the follower that applies its records to the broker.
 #[derive(Clone)]
 pub(crate) struct LocalController {
     pub(crate) active: ActiveController,
@@ -119,7 +119,7 @@ mod tests {
     use klamm_host::sim;
 
     #[test]
-    fn who_does_not_wait_is_told_so_and_it_happens_all_the_same() {
+    fn a_call_that_times_out_still_takes_effect() {
         sim::run(1, |host| async move {
             let running = start(&host).await;
             let broker = running.broker();

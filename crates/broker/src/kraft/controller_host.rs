@@ -1,10 +1,13 @@
-//! Drives the controller: decides what it is asked, each on what the decisions before left, and answers once that is
-//! committed.
+//! The task that drives the controller.
 //!
-//! No decision waits for the flush of another one: what comes meanwhile shares the next.
+//! The task decides each command against the state that the earlier commands left, and replies once the
+//! resulting records are committed. A decision never waits for the flush of an earlier one: commands that
+//! arrive during a flush share the next flush.
 //!
-//! **Invariants:** an answer leaves after everything that it rests on is committed; what the log refuses is undone, with
-//! all that was decided on top of it.
+//! **Invariants:**
+//!
+//! - A reply is sent only after every record that it depends on is committed.
+//! - If the log rejects a decision, that decision and all later ones are rolled back.
 
 use std::collections::VecDeque;
 
@@ -16,7 +19,7 @@ use super::error::Unanswered;
 use super::log::{MetadataLog, NotTaken};
 use klamm_host::Host;
 
-/// Commands that are decided before what they write is on its way.
+/// The maximum number of commands that are decided before their records are handed to the writer.
 const ROUND_COMMANDS_MAX: usize = 128;
 
 /// A command, and the channel for its result.
@@ -27,25 +30,25 @@ pub(super) struct ControllerMessage {
 
 pub(super) type Asker = oneshot::Sender<Result<Answer, Unanswered>>;
 
-/// An answer that counts once everything below `upto` is committed.
+/// The result of a command. It is valid once all records below `end_offset` are committed.
 pub(super) struct Answer {
     pub(super) reply: ControllerReply,
     pub(super) upto: Offset,
 }
 
-/// The controller, and who waits for it.
+/// The controller and the commands that wait for their records to commit.
 pub(super) struct ControllerHost<H: Host> {
     host: H,
     log: MetadataLog,
     controller: Controller,
-    /// In the order decided.
+    /// Uncommitted commands, in the order in which they were decided.
     waiting: VecDeque<Waiting>,
 }
 
 struct Waiting {
     answer: Answer,
     asker: Asker,
-    /// What it was decided on.
+    /// The controller's state before this command, which a rollback restores.
     before: Controller,
 }
 
@@ -59,7 +62,7 @@ impl<H: Host> ControllerHost<H> {
         &self.controller
     }
 
-    /// Handles commands until all senders are dropped, or the log has ended.
+    /// Handles commands until all senders are dropped or the log is closed.
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<ControllerMessage>) {
         let mut round = Vec::new();
         let mut is_closing = false;
@@ -67,7 +70,7 @@ impl<H: Host> ControllerHost<H> {
             tokio::select! { biased;
                 () = self.log.settled() => {}
                 _ = commands.recv_many(&mut round, ROUND_COMMANDS_MAX), if !is_closing => {
-                    // Nothing comes any more if nobody is left to ask.
+                    // An empty batch means that all senders have been dropped.
                     is_closing = round.is_empty();
                     for ControllerMessage { command, asker } in round.drain(..) {
                         self.decide(command, asker);
@@ -81,11 +84,12 @@ impl<H: Host> ControllerHost<H> {
         }
     }
 
-    /// Decides, and leaves what is to be written at the log's end.
+    /// Decides a command and queues its records for the next write.
     pub(super) fn decide(&mut self, command: ControllerCommand, asker: Asker) {
         let before = self.controller.clone();
         let mut reply = None;
-        let (host, controller) = (&self.host, &mut self.controller);
+        let host = &self.host;
+        let controller = &mut self.controller;
         let proposed = self.log.propose(|next_offset| {
             let mut random = || host.random() as u64;
             let mut context = DecisionContext { next_offset, random: &mut random };
@@ -98,18 +102,19 @@ impl<H: Host> ControllerHost<H> {
         });
         match proposed {
             Ok(upto) => {
-                let reply = reply.expect("decided just now");
+                let reply = reply.expect("a successful proposal has run the closure");
                 self.waiting.push_back(Waiting { answer: Answer { reply, upto }, asker, before });
             }
             Err(why) => drop(asker.send(Err(why.into()))),
         }
     }
 
-    /// Answers what is committed, and what will never be. Tells whether the log takes decisions.
+    /// Replies to the commands that are committed, and fails those that never will be. Returns whether the
+    /// log accepts proposals.
     pub(super) fn settle(&mut self) -> Result<(), NotTaken> {
         let (committed, standing) = self.log.progress();
         while let Some(first) = self.waiting.pop_front_if(|first| first.answer.upto <= committed) {
-            // Who asked may have hung up; what it asked for is done all the same.
+            // The caller may have gone away. Its command has taken effect regardless.
             let _ = first.asker.send(Ok(first.answer));
         }
         let Err(why) = standing else { return Ok(()) };

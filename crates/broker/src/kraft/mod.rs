@@ -1,11 +1,12 @@
-//! The cluster's metadata on this node.
+//! The cluster metadata on this node.
 //!
-//! Every node runs a [`member`] of the KRaft quorum, which keeps the metadata log, and a [`follower`], which applies the
-//! committed metadata to the broker's partitions. While the member leads the quorum, it also runs the [`active`]
-//! controller. The rest of the broker reaches the controller through [`client`].
+//! Every node runs a [`member`] of the KRaft quorum, which stores the metadata log, and a [`follower`], which
+//! applies the committed metadata to the broker's partitions. While the member leads the quorum, it also runs
+//! the [`active`] controller. The rest of the broker reaches the controller through [`client`].
 //!
-//! A single node is a quorum of one. It opens no controller port, and calls its controller directly. In a cluster, a
-//! broker reaches the controller over the network ([`remote`]), even when that is its own process.
+//! A standalone node is a quorum of one. It opens no controller port and calls its controller directly. In a
+//! cluster, a broker reaches the controller over the network ([`remote`]), even when the controller runs in
+//! the same process.
 
 pub(crate) mod active;
 pub(crate) mod applier;

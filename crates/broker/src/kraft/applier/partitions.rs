@@ -1,4 +1,4 @@
-//! Partitions of this node as the metadata wants them: opened, created, led or not, deleted.
+//! Creates, opens and deletes this node's partitions, and sets their roles, according to the metadata.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl<H: Host> Applier<H> {
         }
     }
 
-    /// What the metadata says anew of partitions of a known topic.
+    /// Applies metadata changes to the partitions of an existing topic.
     pub(super) async fn change(&self, topic: &Arc<Topic>, image: &TopicImage, changed: &[PartitionIndex]) {
         let mut partitions = Vec::clone(&topic.partitions.load());
         partitions.resize(image.partitions.len().max(partitions.len()), LocalReplica::Elsewhere);
@@ -67,7 +67,7 @@ impl<H: Host> Applier<H> {
                 gone => {
                     let gone = gone.clone();
                     partitions[place] = LocalReplica::Elsewhere;
-                    // Out of sight first: nobody finds it while its files go.
+                    // Unpublish the partition first, so that no request finds it while its files are deleted.
                     topic.partitions.store(Arc::new(partitions.clone()));
                     marked.extend(self.delete(topic, *index, gone).await);
                 }
@@ -82,33 +82,34 @@ impl<H: Host> Applier<H> {
         self.remove_later(marked);
     }
 
-    /// A partition that was closed to be moved, wherever it lies now.
+    /// Reopens a partition that was closed for a move between log directories, in its current location.
     pub(super) async fn reopen(&self, topic: &Topic, image: &TopicImage, index: PartitionIndex) {
         let Some(state) = image.partitions.get(&index).filter(|state| state.replicas.contains(&self.node))
         else {
-            // It was reassigned to other brokers meanwhile.
+            // The partition was reassigned to other brokers during the move.
             return self.dirs.forget_unopened(topic.id, index);
         };
         if topic.replica(index).is_ok_and(|partition| !partition.is_closed()) {
-            // A change of its metadata has opened it already.
+            // A metadata change has already reopened the partition.
             return;
         }
         let config = TopicConfig::clone(&topic.config.load());
         let mut opened = self.open(vec![self.wanted(image, index, state, &config)]).await;
         let mut partitions = Vec::clone(&topic.partitions.load());
-        if let Some(place) = place_of(index).and_then(|place| partitions.get_mut(place)) {
+        if let Some(replica) = place_of(index).and_then(|position| partitions.get_mut(position)) {
             let reopened = opened.remove(&(topic.id, index)).unwrap_or_default();
-            if let (Some(closed), Some(reopened)) = (place.open(), reopened.open()) {
+            if let (Some(closed), Some(reopened)) = (replica.open(), reopened.open()) {
                 reopened.continue_from(closed, self.host.mono());
             }
-            *place = reopened;
+            *replica = reopened;
         }
         topic.partitions.store(Arc::new(partitions));
     }
 
     fn role(&self, state: &PartitionImage) -> Role {
         let PartitionImage { leader_epoch, partition_epoch, .. } = *state;
-        let (replicas, isr) = (state.replicas.clone(), state.isr.clone());
+        let replicas = state.replicas.clone();
+        let isr = state.isr.clone();
         let lag_ms_max = self.published.layers.load().integer("replica.lag.time.max.ms").unwrap_or(0);
         Role {
             node: self.node,
@@ -180,18 +181,19 @@ impl<H: Host> Applier<H> {
         replica: LocalReplica,
     ) -> Option<Marked> {
         let mut log = None;
-        // One that could not be opened has files all the same.
+        // A partition that could not be opened still has files to delete.
         if let Some(partition) = replica.open() {
             self.published.shared.set(partition, Part::None);
             log = partition.close(&self.host).await;
             partition.waiters.changed();
         }
-        let (dirs, of) = (self.dirs.clone(), topic.clone());
-        // The suffix only has to differ from that of an earlier topic of this name.
+        let dirs = self.dirs.clone();
+        let of = topic.clone();
+        // The suffix only has to differ from that of an earlier topic with the same name.
         let mark = Uuid(self.host.random());
         let marked = self.host.offload(Pool::Flush, move || dirs.mark_deleted(&of, index, log, mark)).await;
         marked.unwrap_or_else(|error| {
-            tracing::error!(topic = %topic.name, partition = %index, %error, "cannot delete a partition");
+            tracing::error!(topic = %topic.name, partition = %index, %error, "failed to delete partition");
             None
         })
     }

@@ -1,4 +1,5 @@
-//! An applier ends at the same place whichever images it saw on the way, and leaves alone what did not change.
+//! Tests that the applier reaches the same state regardless of which intermediate images it sees, and that it
+//! does not touch unchanged topics.
 
 use std::path::PathBuf;
 
@@ -19,7 +20,7 @@ use klamm_storage::partition::registry::LocalReplica;
 
 const NODE: NodeId = NodeId(1);
 
-/// A controller whose records are committed at once.
+/// A controller whose records are committed immediately.
 struct Deciding {
     controller: Controller,
     random: u64,
@@ -44,7 +45,7 @@ impl Deciding {
         let register = RegisterBroker {
             node,
             rack: None,
-            // Of two, so that where a partition lies is left to the broker.
+            // With two directories, the broker chooses where each partition goes.
             directories: vec![DirectoryId(Uuid(1_000)), DirectoryId(Uuid(1_001))],
             cordoned: Vec::new(),
             previous_epoch: None,
@@ -52,7 +53,7 @@ impl Deciding {
             silent_brokers: Vec::new(),
         };
         this.ask(ControllerCommand::RegisterBroker(register));
-        let epoch = this.image().broker(NODE).expect("registered").epoch;
+        let epoch = this.image().broker(NODE).expect("the broker is registered").epoch;
         let identity = klamm_cluster::controller::BrokerIdentity { node: NODE, epoch };
         this.ask(ControllerCommand::UnfenceBroker(identity));
         this
@@ -62,7 +63,7 @@ impl Deciding {
         self.controller.stable_image()
     }
 
-    /// The image behind what `command` leads to.
+    /// Executes `command` and returns the resulting image.
     fn ask(&mut self, command: ControllerCommand) -> MetadataImage {
         let next_offset = self.image().next_offset();
         let mut random = || {
@@ -85,7 +86,7 @@ impl Deciding {
             }
             _ => Vec::new(),
         };
-        assert_eq!(errors, [], "the controller does as it is asked");
+        assert_eq!(errors, [], "the controller rejected the command");
         self.image().clone()
     }
 
@@ -116,17 +117,19 @@ impl Deciding {
     }
 }
 
-/// With a log directory of its own.
+/// Creates an applier with its own log directory.
 async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
-    let (disk, path) = (host.disk(), PathBuf::from(dir));
+    let disk = host.disk();
+    let path = PathBuf::from(dir);
     let dirs = host.offload(Pool::Flush, move || {
         let mut drawn = 100;
         let draw = || {
             drawn += 1;
             Uuid(drawn)
         };
-        let dirs = LogDirs::open(disk, std::slice::from_ref(&path), &path, NODE, None, draw).expect("opens");
-        dirs.begin(|_| None).expect("begins");
+        let dirs = LogDirs::open(disk, std::slice::from_ref(&path), &path, NODE, None, draw)
+            .expect("the log directory opens");
+        dirs.begin(|_| None).expect("the log directory is initialized");
         Arc::new(dirs)
     });
     let dirs = dirs.await;
@@ -138,7 +141,8 @@ async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
         shared: Arc::default(),
     };
     let image = || published.image.clone();
-    let (groups, transactions) = (InternalTopic::of_groups(&layers), InternalTopic::of_transactions(&layers));
+    let groups = InternalTopic::of_groups(&layers);
+    let transactions = InternalTopic::of_transactions(&layers);
     let coordinators = BrokerCoordinators {
         groups: GroupCoordinators::new(host.clone(), &groups, image(), &layers),
         shares: ShareCoordinators::new(host.clone(), &InternalTopic::of_shares(&layers), image(), &layers),
@@ -147,11 +151,11 @@ async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
     Applier::new(host.clone(), NODE, dirs, published.clone(), Arc::new(coordinators))
 }
 
-/// Every topic with its configuration and its partitions' leader epochs.
+/// Returns every published topic with its configuration and the leader epochs of its partitions.
 fn served(applier: &Applier<SimHost>) -> Vec<(String, TopicId, TopicConfig, Vec<Option<LeaderEpoch>>)> {
     let epochs = |topic: &Topic| {
         let partitions = topic.partitions.load();
-        partitions.iter().map(|one| one.open().map(|one| one.leader_epoch())).collect()
+        partitions.iter().map(|replica| replica.open().map(|open| open.leader_epoch())).collect()
     };
     let topics = applier.published.topics.load();
     let topics = topics.topics();
@@ -163,7 +167,7 @@ fn served(applier: &Applier<SimHost>) -> Vec<(String, TopicId, TopicConfig, Vec<
 }
 
 #[test]
-fn every_way_to_an_image_ends_at_the_same_partitions() {
+fn skipping_images_yields_the_same_partitions() {
     sim::run(1, |host| async move {
         let mut deciding = Deciding::begin();
         let images = [
@@ -178,7 +182,7 @@ fn every_way_to_an_image_ends_at_the_same_partitions() {
             deciding.configure(ConfigResource::broker_default(), "log.retention.ms", "1234567"),
             deciding.configure(ConfigResource::topic("again"), "retention.ms", "7654321"),
         ];
-        let last = images.last().expect("there are some");
+        let last = images.last().expect("there is at least one image");
         let step_by_step = applier(&host, "/all").await;
         for image in &images {
             step_by_step.follow(image).await;
@@ -197,7 +201,7 @@ fn every_way_to_an_image_ends_at_the_same_partitions() {
 }
 
 #[test]
-fn a_change_of_one_topic_touches_no_other() {
+fn changing_one_topic_does_not_touch_other_topics() {
     sim::run(1, |host| async move {
         let mut deciding = Deciding::begin();
         for index in 0..100 {
@@ -228,7 +232,7 @@ fn a_change_of_one_topic_touches_no_other() {
                 let new = &after[name];
                 let is_same =
                     Arc::ptr_eq(&old.0, &new.0) && Arc::ptr_eq(&old.1, &new.1) && Arc::ptr_eq(&old.2, &new.2);
-                assert!(is_same, "{name} was touched for {changed}");
+                assert!(is_same, "changing {changed} also touched {name}");
             }
         }
     });
