@@ -1,8 +1,9 @@
-//! Many groups that only heartbeat, of the classic protocol or by KIP-848.
+//! The `idle` workload: many groups that only heartbeat, using either the classic protocol or KIP-848.
 //!
-//! A lane is as many connections as a group has members; its groups are formed one after the other, the n-th member of
-//! each on the n-th connection. A connection serves one request at a time, so a join that waits for others must not
-//! have them behind it. Then every connection sends its members' heartbeats, evenly spread.
+//! A lane has one connection for each member of a group. It forms its groups one after another, with the n-th
+//! member of each group on the n-th connection. A broker serves one request at a time per connection, so a
+//! join that waits for other members must not share a connection with them. Once the groups are formed, every
+//! connection sends its members' heartbeats at evenly spaced times.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,9 +22,9 @@ use super::consumer_member::ConsumerMember;
 use super::topics;
 use klamm_bench::usage::{Sample, resident_mib};
 
-/// While the other groups are formed, how often those of a lane hear from their members.
+/// How often the groups that a lane has already formed heartbeat while it forms the rest.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// Time for the others' joins to arrive before the first member's second one.
+/// How long the first member waits before its second join, so that the other members' joins arrive first.
 const SETTLE: Duration = Duration::from_millis(5);
 
 #[derive(Args)]
@@ -32,28 +33,29 @@ pub struct Options {
     broker: Broker,
     #[arg(long, default_value_t = 10_000)]
     groups: usize,
-    /// In each group.
+    /// The number of members in each group.
     #[arg(long, default_value_t = 5)]
     members: usize,
     #[arg(long, default_value_t = 500)]
     connections: usize,
-    /// By KIP-848 instead of the classic protocol. Start the broker with `group.consumer.assignment.interval.ms=0`, or
-    /// the groups take long to form.
+    /// Use KIP-848 instead of the classic protocol. Start the broker with
+    /// `group.consumer.assignment.interval.ms=0`, or the groups will be slow to form.
     #[arg(long)]
     consumer: bool,
-    /// What consumers do by default: 3000 in the classic protocol, 5000 by KIP-848.
+    /// The heartbeat interval. The default matches real consumers: 3000 for the classic protocol and 5000 for
+    /// KIP-848.
     #[arg(long)]
     heartbeat_ms: Option<u64>,
     #[arg(long, default_value_t = 45_000)]
     session_timeout_ms: i32,
-    /// Measured, after five seconds that are not.
+    /// How long to measure, after a warm-up of five seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     #[arg(long, default_value = "coordinator-bench-idle")]
     topic: String,
 }
 
-/// One connection and its members.
+/// A connection and the members that share it.
 struct Place {
     connection: Connection,
     members: Vec<AnyMember>,
@@ -79,7 +81,8 @@ pub async fn run(options: Options) -> Result<()> {
     let mut lanes = JoinSet::new();
     for lane in 0..lane_count {
         let ids: Vec<WireStr> = groups.iter().skip(lane).step_by(lane_count).cloned().collect();
-        let (options, formed) = (options.clone(), formed.clone());
+        let options = options.clone();
+        let formed = formed.clone();
         lanes.spawn(async move {
             let mut places = Vec::with_capacity(options.members);
             for _ in 0..options.members {
@@ -102,7 +105,8 @@ pub async fn run(options: Options) -> Result<()> {
             anyhow::Ok(places)
         });
     }
-    // A lane that fails never comes to the barrier; one that has passed it is not taken here.
+    // A lane that fails never reaches the barrier. `biased` ensures that a lane that has passed it is not
+    // consumed here.
     tokio::select! { biased;
         _ = formed.wait() => {}
         Some(Ok(Err(error))) = lanes.join_next() => return Err(error),
@@ -122,7 +126,7 @@ pub async fn run(options: Options) -> Result<()> {
     let mut index = 0;
     while let Some(places) = lanes.join_next().await {
         for mut place in places?? {
-            // Connections begin at different moments of the interval.
+            // Stagger the connections across the interval.
             let phase = interval * index / u32::try_from(lane_count * options.members)?;
             index += 1;
             beating.spawn(async move { place.beat(interval, phase, from, until).await });
@@ -140,8 +144,8 @@ pub async fn run(options: Options) -> Result<()> {
         count += beats??;
     }
     println!(
-        "idle: {count} heartbeats in {:.1} s over {index} connections: {:.0} a second, broker CPU {:.1} % of a core, \
-         {:.2} us a heartbeat, resident {memory} MiB",
+        "idle: {count} heartbeats in {:.1} s over {index} connections: {:.0} per second, broker CPU \
+         {:.1} % of a core, {:.2} us per heartbeat, resident {memory} MiB",
         wall.as_secs_f64(),
         f64::from(count) / wall.as_secs_f64(),
         cpu.as_secs_f64() / wall.as_secs_f64() * 100.0,
@@ -150,9 +154,10 @@ pub async fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Keeps the runtime (of one thread, if it is pinned to one core) from sleeping where an answer wakes it: on the loopback
-/// the broker would pay for that, an interrupt for the other core each time, and members elsewhere do not charge it.
-/// Timers are no finer anyway.
+/// Keeps the runtime from sleeping in a way that a response would wake it from. (The runtime has one thread
+/// if it is pinned to one core.) Over loopback, each such wake-up would cost the broker an interrupt to the
+/// other core, which remote members do not cause. Polling once per millisecond loses nothing, because timers
+/// are no more precise than that.
 async fn look_now_and_then() {
     loop {
         std::thread::sleep(Duration::from_millis(1));
@@ -160,14 +165,14 @@ async fn look_now_and_then() {
     }
 }
 
-/// Makes a stable group of as many members as there are places.
+/// Forms a stable classic group with one member on each connection.
 async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<()> {
     let mut members: Vec<Member> =
         places.iter().map(|_| Member::new(id.clone(), &options.topic, options.session_timeout_ms)).collect();
     for (place, member) in places.iter_mut().zip(&mut members) {
         member.introduce(&place.connection).await?;
     }
-    // The first one alone begins the group; then its second join is the one that all others wait for.
+    // The first member creates the group alone. All others then wait for its second join.
     members[0].join(&places[0].connection).await?;
     let joined = loop {
         let joins =
@@ -189,7 +194,7 @@ async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<(
         .zip(&joined)
         .map(|((place, member), joined)| member.sync(&place.connection, joined, options.members));
     for is_stable in together(syncs).await? {
-        ensure!(is_stable, "group {} rebalances though nobody came or went", &**id);
+        ensure!(is_stable, "group {} is rebalancing although no member joined or left", &**id);
     }
     for (place, member) in places.iter_mut().zip(members) {
         place.members.push(AnyMember::Classic(member));
@@ -197,7 +202,7 @@ async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<(
     Ok(())
 }
 
-/// The same by KIP-848: heartbeats until nobody hears anything new.
+/// Forms a stable KIP-848 group, by heartbeating until no member receives a change.
 async fn form_consumer(places: &mut [Place], id: &WireStr, options: &Options, topic_id: Uuid) -> Result<()> {
     let mut members: Vec<ConsumerMember> = (0..places.len())
         .map(|index| ConsumerMember::new(id.clone(), format!("{}-{index}", &**id), &options.topic, topic_id))
@@ -221,7 +226,7 @@ async fn form_consumer(places: &mut [Place], id: &WireStr, options: &Options, to
 }
 
 impl AnyMember {
-    /// False if its group is no longer what it was.
+    /// Sends a heartbeat. Returns `false` if the group has changed.
     async fn heartbeat(&mut self, connection: &Connection) -> Result<bool> {
         match self {
             Self::Classic(member) => member.heartbeat(connection).await,
@@ -234,7 +239,7 @@ impl AnyMember {
     }
 }
 
-/// Runs all at once on this task.
+/// Runs all futures concurrently on this task.
 async fn together<T>(futures: impl Iterator<Item = impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
     let mut waiting: Vec<_> = futures.map(Box::pin).map(Some).collect();
     let mut done: Vec<Option<T>> = waiting.iter().map(|_| None).collect();
@@ -243,7 +248,10 @@ async fn together<T>(futures: impl Iterator<Item = impl Future<Output = Result<T
         for (future, done) in waiting.iter_mut().zip(&mut done) {
             let Some(running) = future else { continue };
             match running.as_mut().poll(cx) {
-                std::task::Poll::Ready(Ok(value)) => (*done, *future) = (Some(value), None),
+                std::task::Poll::Ready(Ok(value)) => {
+                    *done = Some(value);
+                    *future = None;
+                }
                 std::task::Poll::Ready(Err(error)) => return std::task::Poll::Ready(Err(error)),
                 std::task::Poll::Pending => is_pending = true,
             }
@@ -257,12 +265,13 @@ async fn together<T>(futures: impl Iterator<Item = impl Future<Output = Result<T
 impl Place {
     async fn beat_all(&mut self) -> Result<()> {
         for member in &mut self.members {
-            ensure!(member.heartbeat(&self.connection).await?, "an idle group rebalances");
+            ensure!(member.heartbeat(&self.connection).await?, "an idle group is rebalancing");
         }
         Ok(())
     }
 
-    /// Every member once an interval; the number of heartbeats between `from` and `until`.
+    /// Sends each member's heartbeat once per interval. Returns the number of heartbeats between `from` and
+    /// `until`.
     async fn beat(
         &mut self,
         interval: Duration,
@@ -277,7 +286,7 @@ impl Place {
             for member in &mut self.members {
                 tokio::time::sleep_until(next.into()).await;
                 next += interval / member_count;
-                ensure!(member.heartbeat(&self.connection).await?, "an idle group rebalances");
+                ensure!(member.heartbeat(&self.connection).await?, "an idle group is rebalancing");
                 let now = Instant::now();
                 if now >= until {
                     return Ok(count);

@@ -1,7 +1,7 @@
-//! One classic group that all members join at once, each over its own connection.
+//! The `join` workload: all members join one classic group at once, each over its own connection.
 //!
-//! Members behave as consumers do: whoever hears of a rebalance joins again. The group is complete when every
-//! member has an assignment of one and the same generation.
+//! Like real consumers, members rejoin whenever they learn of a rebalance. The group is complete when every
+//! member has an assignment from the same generation.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use super::connection::{Connection, connect};
 use super::topics;
 use klamm_bench::usage::Sample;
 
-/// A group that takes longer will never come.
+/// A group that takes longer than this to form is considered stuck.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
@@ -31,25 +31,25 @@ pub struct Options {
     heartbeat_ms: u64,
     #[arg(long, default_value_t = 45_000)]
     session_timeout_ms: i32,
-    /// Groups, one after the other.
+    /// The number of groups to form, one after another.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Has a partition for each member.
+    /// The topic, which gets one partition for each member.
     #[arg(long, default_value = "coordinator-bench-join")]
     topic: String,
 }
 
-/// What a member waits for, in which generation.
+/// What a member is doing, and in which generation.
 type Place = (&'static str, i32);
 
-/// What the members have come to.
+/// The progress of all members.
 struct Progress {
     member_count: usize,
-    /// Who has an assignment, by generation.
+    /// The number of members that have an assignment, by generation.
     assigned: Mutex<BTreeMap<i32, usize>>,
-    /// How many members wait for what; to be told if it never comes.
+    /// The number of members in each stage, which is reported on a timeout.
     at: Mutex<BTreeMap<Place, usize>>,
-    /// The moment when all had one.
+    /// The time at which all members had an assignment.
     complete: watch::Sender<Option<Instant>>,
 }
 
@@ -75,19 +75,20 @@ pub async fn run(options: Options) -> Result<()> {
             members.spawn(live(connection, member, go.clone(), progress.clone(), options.clone()));
         }
         go.wait().await;
-        let (begin, sample) = (Instant::now(), Sample::now(options.broker.pid)?);
+        let begin = Instant::now();
+        let sample = Sample::now(options.broker.pid)?;
         let end = tokio::select! {
-            done = complete.wait_for(Option::is_some) => done?.context("a time")?,
+            done = complete.wait_for(Option::is_some) => done?.context("the completion time is missing")?,
             Some(ended) = members.join_next() => {
                 ended??;
-                bail!("a member ended");
+                bail!("a member stopped unexpectedly");
             }
             () = tokio::time::sleep(PATIENCE) => {
-                bail!("no group after {PATIENCE:?}; members at, by generation: {:?}", progress.at());
+                bail!("the group did not form within {PATIENCE:?}; members by stage and generation: {:?}", progress.at());
             }
         };
         let (cpu, _) = sample.elapsed()?;
-        let generation = progress.assigned.lock().expect("nobody panics with it").keys().max().copied();
+        let generation = progress.assigned.lock().expect("the lock is not poisoned").keys().max().copied();
         println!(
             "join: {} members have their assignment after {:.0} ms, generation {}, broker CPU {:.0} ms",
             options.members,
@@ -108,7 +109,7 @@ async fn live(
     options: Arc<Options>,
 ) -> Result<()> {
     go.wait().await;
-    let mut place = progress.enter(("asking for an id", -1));
+    let mut place = progress.enter(("requesting an id", -1));
     member.introduce(&connection).await?;
     loop {
         place = progress.moves(place, ("joining", member.generation_id));
@@ -130,12 +131,12 @@ async fn live(
 
 impl Progress {
     fn enter(&self, place: Place) -> Place {
-        *self.at.lock().expect("nobody panics with it").entry(place).or_default() += 1;
+        *self.at.lock().expect("the lock is not poisoned").entry(place).or_default() += 1;
         place
     }
 
     fn moves(&self, from: Place, to: Place) -> Place {
-        let mut at = self.at.lock().expect("nobody panics with it");
+        let mut at = self.at.lock().expect("the lock is not poisoned");
         if let Some(count) = at.get_mut(&from) {
             *count -= 1;
         }
@@ -144,12 +145,12 @@ impl Progress {
     }
 
     fn at(&self) -> Vec<(Place, usize)> {
-        let at = self.at.lock().expect("nobody panics with it");
+        let at = self.at.lock().expect("the lock is not poisoned");
         at.iter().filter(|(_, count)| **count > 0).map(|(place, count)| (*place, *count)).collect()
     }
 
     fn note_assigned(&self, generation: i32) {
-        let mut assigned = self.assigned.lock().expect("nobody panics with it");
+        let mut assigned = self.assigned.lock().expect("the lock is not poisoned");
         let count = assigned.entry(generation).or_default();
         *count += 1;
         if *count == self.member_count {

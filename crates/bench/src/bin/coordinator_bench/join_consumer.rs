@@ -1,7 +1,8 @@
-//! One consumer group (KIP-848) that all members join at once, each over its own connection.
+//! The `join-consumer` workload: all members join one consumer group (KIP-848) at once, each over its own
+//! connection.
 //!
-//! The target is there when somebody first has the group's last epoch; the group is reconciled when every
-//! member has that epoch, and together they have every partition once.
+//! The target assignment counts as computed when the first member receives the group's final epoch. The group
+//! is reconciled when every member has that epoch and each partition is owned exactly once.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -23,15 +24,15 @@ pub struct Options {
     broker: Broker,
     #[arg(long, default_value_t = 1000)]
     members: usize,
-    /// Groups, one after the other.
+    /// The number of groups to form, one after another.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Has a partition for each member.
+    /// The topic, which gets one partition for each member.
     #[arg(long, default_value = "coordinator-bench-join")]
     topic: String,
 }
 
-/// What the members have come to.
+/// The progress of all members.
 struct Progress {
     of_members: Mutex<Vec<Standing>>,
     complete: watch::Sender<Option<Times>>,
@@ -40,7 +41,7 @@ struct Progress {
 #[derive(Clone, Default)]
 struct Standing {
     epoch: i32,
-    /// When it heard of this epoch first.
+    /// When the member first received this epoch.
     since: Option<Instant>,
     owned: Vec<i32>,
 }
@@ -77,12 +78,13 @@ pub async fn run(options: Options) -> Result<()> {
             members.spawn(lone.live(go.clone()));
         }
         go.wait().await;
-        let (begin, sample) = (Instant::now(), Sample::now(options.broker.pid)?);
+        let begin = Instant::now();
+        let sample = Sample::now(options.broker.pid)?;
         let times = tokio::select! {
-            done = complete.wait_for(Option::is_some) => done?.context("times")?,
+            done = complete.wait_for(Option::is_some) => done?.context("the completion times are missing")?,
             Some(ended) = members.join_next() => {
                 ended??;
-                anyhow::bail!("a member ended");
+                anyhow::bail!("a member stopped unexpectedly");
             }
         };
         let (cpu, _) = sample.elapsed()?;
@@ -124,7 +126,7 @@ impl Lone {
 
 impl Progress {
     fn note(&self, index: usize, epoch: i32, owned: &[i32]) {
-        let mut members = self.of_members.lock().expect("nobody panics with it");
+        let mut members = self.of_members.lock().expect("the lock is not poisoned");
         let standing = &mut members[index];
         if standing.epoch == epoch && standing.owned == owned {
             return;

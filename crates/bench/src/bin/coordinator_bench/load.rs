@@ -1,7 +1,7 @@
-//! How long a broker that was killed needs until the groups' offsets are there again.
+//! The `load` workload: how long a killed broker takes to serve the groups' offsets again.
 //!
-//! The start is told apart from the load: the one ends with the first answer to ApiVersions, the other when
-//! every group has answered OffsetFetch. Afterwards all offsets are fetched and counted.
+//! Startup and offset loading are timed separately. Startup ends with the first ApiVersions response, and
+//! loading ends when every group has responded to OffsetFetch. All offsets are then fetched and counted.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command};
@@ -22,7 +22,7 @@ use super::{commit, topics};
 use klamm_bench::usage::{Sample, resident_mib};
 
 const FETCH_VERSION: i16 = 8;
-/// Groups that one OffsetFetch asks for.
+/// The number of groups in one OffsetFetch request.
 const GROUPS_PER_FETCH: usize = 1000;
 const RETRY: Duration = Duration::from_millis(2);
 
@@ -32,10 +32,10 @@ pub struct Options {
     broker: Broker,
     #[arg(long, default_value_t = 10_000)]
     groups: usize,
-    /// Partitions that each group commits.
+    /// The number of partitions that each group commits.
     #[arg(long, default_value_t = 100)]
     partitions: i32,
-    /// The command that starts the broker again, as for `sh -c`; it is ended in the end.
+    /// The command that restarts the broker, in `sh -c` syntax. The broker is killed at the end of the run.
     #[arg(long)]
     restart: String,
     #[arg(long, default_value_t = 3)]
@@ -66,7 +66,7 @@ pub async fn run(options: Options) -> Result<()> {
         let mut started = Command::new("sh")
             .args(["-c", &format!("exec {}", options.restart)])
             .spawn()
-            .context("start the broker again")?;
+            .context("restart the broker")?;
         let connection = first_answer(address, &mut started).await?;
         pid = started.id();
         child = Some(started);
@@ -76,7 +76,8 @@ pub async fn run(options: Options) -> Result<()> {
         let (cpu, load) = sample.elapsed()?;
         let count = count_offsets(&connection, &groups).await?;
         println!(
-            "load: {count} offsets of {} groups: start {:.0} ms, load {:.0} ms ({:.0} ms CPU), together {:.0} ms, resident {} MiB",
+            "load: {count} offsets of {} groups: start {:.0} ms, load {:.0} ms ({:.0} ms CPU), total \
+             {:.0} ms, resident {} MiB",
             groups.len(),
             start.as_secs_f64() * 1e3,
             load.as_secs_f64() * 1e3,
@@ -95,14 +96,15 @@ async fn kill(pid: u32, child: &mut Option<Child>) -> Result<()> {
     if let Some(mut child) = child.take() {
         child.wait()?;
     }
-    // One that somebody else started is gone when signals do not reach it.
+    // A process that this program did not start is gone once it can no longer be signalled.
     while rustix::process::test_kill_process(pid).is_ok() && !is_zombie(pid) {
         tokio::time::sleep(RETRY).await;
     }
     Ok(())
 }
 
-/// Ended, though its parent has not looked yet. While other threads end, its ports are still taken.
+/// Whether the process has exited but has not been reaped. Its ports stay in use until all of its other
+/// threads have exited.
 fn is_zombie(pid: Pid) -> bool {
     let folder = format!("/proc/{}", pid.as_raw_nonzero());
     let threads = std::fs::read_dir(format!("{folder}/task")).map_or(0, Iterator::count);
@@ -118,14 +120,14 @@ async fn first_answer(address: SocketAddr, broker: &mut Child) -> Result<Connect
         if let Ok(connection) = connect(address).await
             && let Ok(answer) = connection.call(&ApiVersionsRequest::default(), 0).await
         {
-            expect_success("ask for the versions", answer.error_code)?;
+            expect_success("request the API versions", answer.error_code)?;
             return Ok(connection);
         }
         tokio::time::sleep(RETRY).await;
     }
 }
 
-/// Asks every group for one partition, those that are loading again and again.
+/// Fetches one partition's offset for every group, retrying the groups that are still loading.
 async fn wait_for_all(connection: &Connection, topic: &str, groups: &[WireStr]) -> Result<()> {
     let one = OffsetFetchRequestTopics {
         name: WireStr::from(topic.to_owned()),

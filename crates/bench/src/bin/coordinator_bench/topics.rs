@@ -1,4 +1,4 @@
-//! The topics whose offsets are committed, and the topic of offsets itself.
+//! Sets up the topics whose offsets are committed, and waits for the offsets topic itself.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::connection::{Connection, expect_success, is_coordinator_coming};
 
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Creates `name` unless it is there; gives its id once all its partitions have a leader.
+/// Creates `name` unless it exists, and returns its id once all of its partitions have a leader.
 pub async fn create(connection: &Connection, name: &str, partition_count: i32) -> Result<Uuid> {
     let topic = CreatableTopic {
         name: WireStr::from(name.to_owned()),
@@ -44,7 +44,7 @@ pub async fn create(connection: &Connection, name: &str, partition_count: i32) -
     }
 }
 
-/// Waits until the coordinators of all `groups` are there.
+/// Waits until the coordinators of all `groups` are available.
 pub async fn wait_for_coordinators(connection: &Connection, groups: &[WireStr]) -> Result<()> {
     const GROUPS_PER_REQUEST: usize = 500;
     for keys in groups.chunks(GROUPS_PER_REQUEST) {
@@ -61,7 +61,7 @@ pub async fn wait_for_coordinators(connection: &Connection, groups: &[WireStr]) 
     Ok(())
 }
 
-/// Names of groups that no earlier run used.
+/// Returns group ids that no earlier run has used.
 pub fn group_ids(prefix: &str, count: usize) -> Vec<WireStr> {
     let run = std::process::id();
     (0..count).map(|index| WireStr::from(format!("{prefix}-{run}-{index}"))).collect()

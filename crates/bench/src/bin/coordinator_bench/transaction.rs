@@ -1,7 +1,8 @@
-//! Producers that each commit one transaction after another: a batch, then its end.
+//! The `transaction` workload: each producer commits one transaction after another, each with a single batch.
 //!
-//! With version 2 (KIP-890) the batch joins its partition by itself; before it AddPartitionsToTxn
-//! comes first. What is told to come again comes again after what Java's client waits.
+//! With transaction version 2 (KIP-890), producing adds the partition to the transaction implicitly. Earlier
+//! versions send AddPartitionsToTxn first. Retriable errors are retried with the same backoff as in the Java
+//! client.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ use super::connection::{Connection, connect, expect_success, is_coordinator_comi
 use super::topics;
 use klamm_bench::usage::Sample;
 
-/// What Java's client waits before it asks again whether the last transaction is over.
+/// The Java client's backoff while the previous transaction is still completing.
 const RETRY: Duration = Duration::from_millis(20);
 const TRANSACTION_KEY: i8 = 1;
 
@@ -31,19 +32,20 @@ const TRANSACTION_KEY: i8 = 1;
 pub struct Options {
     #[command(flatten)]
     broker: Broker,
-    /// Each with a transactional id, a connection and a partition of its own.
+    /// The number of producers. Each has its own transactional id, connection and partition.
     #[arg(long, default_value_t = 8)]
     producers: usize,
-    /// Records in each transaction.
+    /// The number of records in each transaction.
     #[arg(long, default_value_t = 1)]
     records: usize,
-    /// Bytes of a record's value.
+    /// The size of a record's value in bytes.
     #[arg(long, default_value_t = 100)]
     bytes: usize,
-    /// 1: partitions are added by request; 2: an epoch for each transaction.
+    /// The transaction version: 1 adds partitions with a separate request, and 2 uses a new epoch for each
+    /// transaction.
     #[arg(long, default_value_t = 2)]
     version: i16,
-    /// Measured, after two seconds that are not.
+    /// How long to measure, after a warm-up of two seconds.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     #[arg(long, default_value = "coordinator-bench-transaction")]
@@ -89,13 +91,13 @@ pub async fn run(options: Options) -> Result<()> {
     seen.transactions.sort_unstable();
     let count = seen.commits.len();
     if count == 0 {
-        bail!("not one transaction in {} s", options.seconds);
+        bail!("no transaction completed in {} s", options.seconds);
     }
     let at = |of: &[Duration], share: f64| of[((count - 1) as f64 * share) as usize].as_micros();
     println!(
-        "transaction version {}: {count} of {} records by {} producers in {:.1} s: {:.0} transactions/s, \
-         broker CPU {:.1} us each ({:.0} % of a core), commit p50 {} us, p99 {} us, \
-         all of it p50 {} us, p99 {} us, {} retries",
+        "transaction version {}: {count} transactions of {} records by {} producers in {:.1} s: {:.0} \
+         transactions/s, broker CPU {:.1} us each ({:.0} % of a core), commit p50 {} us, p99 {} us, \
+         whole transaction p50 {} us, p99 {} us, {} retries",
         options.version,
         options.records,
         options.producers,
@@ -114,9 +116,9 @@ pub async fn run(options: Options) -> Result<()> {
 
 #[derive(Default)]
 struct Seen {
-    /// From EndTxn to its answer.
+    /// The time from each EndTxn request to its response.
     commits: Vec<Duration>,
-    /// From the first request to that answer.
+    /// The time from each transaction's first request to its EndTxn response.
     transactions: Vec<Duration>,
     retry_count: usize,
 }
@@ -154,7 +156,7 @@ impl Producer {
         };
         let begun = loop {
             let found = connection.call(&find, 4).await?;
-            let code = found.coordinators.first().context("no coordinator in the answer")?.error_code;
+            let code = found.coordinators.first().context("the response has no coordinator")?.error_code;
             if is_coordinator_coming(code) {
                 tokio::time::sleep(RETRY).await;
                 continue;
@@ -165,7 +167,7 @@ impl Producer {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
-            expect_success("begin a producer", answer.error_code)?;
+            expect_success("initialize a producer", answer.error_code)?;
             break answer;
         };
         Ok(Self {
@@ -214,7 +216,10 @@ impl Producer {
             let answer = self.connection.call(&request, 3).await?;
             let topics = answer.results_by_topic_v3_and_below;
             let result = topics.first().and_then(|topic| topic.results_by_partition.first());
-            if !self.shall_retry(result.context("no partition in the answer")?.partition_error_code).await? {
+            if !self
+                .shall_retry(result.context("the response has no partition")?.partition_error_code)
+                .await?
+            {
                 return Ok(());
             }
         }
@@ -246,7 +251,7 @@ impl Producer {
         loop {
             let answer = self.connection.call(&request, version).await?;
             let result = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-            if !self.shall_retry(result.context("no partition in the answer")?.error_code).await? {
+            if !self.shall_retry(result.context("the response has no partition")?.error_code).await? {
                 break;
             }
         }
@@ -266,13 +271,15 @@ impl Producer {
         let answer = self.connection.call(&request, version).await?;
         expect_success("commit", answer.error_code)?;
         if self.version >= 2 {
-            (self.id, self.epoch, self.next_sequence) = (answer.producer_id, answer.producer_epoch, 0);
+            self.id = answer.producer_id;
+            self.epoch = answer.producer_epoch;
+            self.next_sequence = 0;
         }
         Ok(())
     }
 
     async fn shall_retry(&mut self, code: i16) -> Result<bool> {
-        // The last of these: the topic was just created.
+        // `NotLeaderOrFollower` occurs just after the topic is created.
         let is_too_early = matches!(
             ErrorCode::from_code(code),
             Some(

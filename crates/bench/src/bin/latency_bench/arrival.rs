@@ -1,7 +1,8 @@
-//! Reads from a socket, and when the kernel had the bytes.
+//! Reads from a socket together with the time at which the kernel received the bytes.
 //!
-//! Load and broker share a machine here. Until a client's thread runs that has an answer, its core may have to finish
-//! what it does for another client, which no broker can help; the kernel notes the time when the packet comes.
+//! The load generator and the broker share a machine. A client thread with a pending response may have to
+//! wait while its core works for another client, which is not the broker's fault. The kernel's receive
+//! timestamp excludes that wait.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::TcpStream;
@@ -11,13 +12,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use nix::sys::socket::sockopt::Timestamping;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, TimestampingFlag, Timestamps, recvmsg, setsockopt};
 
-/// Has the kernel note from now on when packets come.
+/// Makes the kernel timestamp incoming packets on this socket.
 pub fn note(stream: &TcpStream) -> io::Result<()> {
     let flags = TimestampingFlag::SOF_TIMESTAMPING_RX_SOFTWARE | TimestampingFlag::SOF_TIMESTAMPING_SOFTWARE;
     Ok(setsockopt(stream, Timestamping, &flags)?)
 }
 
-/// Fills `buffer`; tells when the last of it came. [`note`] must have been called.
+/// Fills `buffer` and returns when its last byte arrived. [`enable_timestamps`] must have been called.
 pub fn read_exact(stream: &TcpStream, mut buffer: &mut [u8]) -> io::Result<SystemTime> {
     let mut came = None;
     let mut space = nix::cmsg_space!(Timestamps);
@@ -37,5 +38,5 @@ pub fn read_exact(stream: &TcpStream, mut buffer: &mut [u8]) -> io::Result<Syste
         }
         buffer = &mut buffer[count..];
     }
-    came.ok_or_else(|| io::Error::other("the kernel does not say when packets came"))
+    came.ok_or_else(|| io::Error::other("the kernel did not report a receive timestamp"))
 }

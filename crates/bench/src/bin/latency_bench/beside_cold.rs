@@ -1,8 +1,8 @@
-//! Do cold reads hurt hot ones? Producers and readers at the log's end at a fixed rate, in phases without and with
-//! readers of old segments.
+//! The `cold-reads` workload, which shows whether cold reads slow down hot traffic. Producers and readers at
+//! the end of the log run at a fixed rate, in phases with and without readers of old segments.
 //!
-//! Old segments leave the page cache by `posix_fadvise`, so the tool must see the broker's log directory; or because
-//! memory is short, which is how they leave it elsewhere.
+//! Old segments are evicted from the page cache with `posix_fadvise`, so this program needs access to the
+//! broker's log directory. Alternatively, memory pressure evicts them, as it does in production.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -29,25 +29,26 @@ pub struct Options {
     /// The broker's address.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9092")]
     bootstrap: SocketAddr,
-    /// Its process, for what it uses.
+    /// The broker's process id, used to measure its resource usage.
     #[arg(long)]
     pid: u32,
-    /// Its log directory.
+    /// The broker's log directory.
     #[arg(long)]
     log_dir: PathBuf,
-    /// How much there is to read cold.
+    /// The amount of old data to read, in MiB.
     #[arg(long, default_value_t = 2048)]
     old_mib: u64,
-    /// Leaves them in the page cache: for a machine whose memory is in use, and more to read than what is left of it.
+    /// Do not evict old segments from the page cache. Use this when the old data is larger than the machine's
+    /// free memory.
     #[arg(long)]
     without_eviction: bool,
-    /// Readers of old segments, each with a connection.
+    /// The number of readers of old segments, each with its own connection.
     #[arg(long, default_value_t = 1)]
     cold_readers: u32,
-    /// Of each of them; 0: as fast as it goes.
+    /// The rate limit of each cold reader, or 0 for no limit.
     #[arg(long, default_value_t = 0)]
     cold_mb_per_second: u64,
-    /// What such a reader asks for at once: a consumer's default.
+    /// The fetch size of a cold reader. The default matches a real consumer.
     #[arg(long, default_value_t = 1024)]
     cold_fetch_kib: i32,
     #[command(flatten)]
@@ -86,7 +87,8 @@ pub fn run(options: &Options) -> Result<()> {
     };
     let switch = &Switch::default();
     let interval = Duration::from_secs(1) / options.load.rate;
-    let (mut produced, mut read) = (Samples::default(), Samples::default());
+    let mut produced = Samples::default();
+    let mut read = Samples::default();
     let phases = std::thread::scope(|scope| {
         let mut hot_threads = Vec::new();
         for (partition, sent_at) in &hot {
@@ -106,7 +108,8 @@ pub fn run(options: &Options) -> Result<()> {
         phases
     })?;
     println!(
-        "{} pairs of phases of {} s; {} producers at {}/s of {} bytes, acks=all; {} cold readers by {} KiB{}",
+        "{} pairs of phases of {} s; {} producers at {}/s of {} bytes, acks=all; {} cold readers \
+         fetching {} KiB{}",
         options.plan.pairs,
         options.plan.phase_seconds,
         options.load.producers,
@@ -120,7 +123,7 @@ pub fn run(options: &Options) -> Result<()> {
         },
     );
     phases::print_latencies("produce", &produced, &phases)?;
-    phases::print_latencies("read at the end", &read, &phases)?;
+    phases::print_latencies("tail read", &read, &phases)?;
     phases::print_cold(&phases);
     Ok(())
 }

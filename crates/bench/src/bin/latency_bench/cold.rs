@@ -1,4 +1,4 @@
-//! Who reads the old topic from its start, as a consumer that has much to catch up with.
+//! A reader that consumes the old topic from the start, like a consumer with a large backlog.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,23 +11,24 @@ use super::wire::{Connection, Partition};
 
 const LOWEST_PRIORITY: i32 = 19;
 
-/// One reader; at the end of the topic it begins anew.
+/// One cold reader. It restarts from offset 0 when it reaches the end of the topic.
 pub struct ColdReader<'a> {
     pub address: SocketAddr,
     pub old: &'a Partition,
-    /// What makes the topic cold once more.
+    /// Evicts the topic from the page cache again.
     pub evict: &'a (dyn Fn() -> Result<()> + Sync),
     pub first_offset: i64,
     pub end_offset: i64,
     pub fetch_bytes: i32,
-    /// 0: as fast as it goes.
+    /// The rate limit, or 0 for no limit.
     pub mb_per_second_max: u64,
 }
 
 impl ColdReader<'_> {
-    /// Reads while `switch` says so.
+    /// Reads during the cold phases, until the run ends.
     pub fn run(&self, switch: &Switch) -> Result<()> {
-        // This thread's alone: what it does with its bytes holds up no hot client, as if it were on another machine.
+        // This lowers only this thread's priority. Its processing then delays no hot client, as if it ran on
+        // another machine.
         rustix::process::nice(LOWEST_PRIORITY)?;
         let mut connection = Connection::open(self.address)?;
         let mut offset = self.first_offset;
@@ -47,24 +48,24 @@ impl ColdReader<'_> {
     }
 }
 
-/// Lets so many bytes a second through; what was missed is not caught up with.
+/// Limits reads to a number of bytes per second. Unused allowance does not accumulate.
 pub struct Pace {
     mb_per_second_max: u64,
     due: Instant,
 }
 
 impl Pace {
-    /// 0: without end.
+    /// Creates a limiter. A limit of 0 means unlimited.
     pub fn of(mb_per_second_max: u64) -> Self {
         Self { mb_per_second_max, due: Instant::now() }
     }
 
-    /// A read begins.
+    /// Marks the start of a read.
     pub fn begin(&mut self) {
         self.due = self.due.max(Instant::now());
     }
 
-    /// Waits as long as a read of so many bytes may take.
+    /// Waits until the rate limit allows for a read of this many bytes.
     pub fn wait_for(&mut self, bytes: u64) {
         if self.mb_per_second_max > 0 {
             self.due += Duration::from_secs_f64(bytes as f64 / 1e6 / self.mb_per_second_max as f64);

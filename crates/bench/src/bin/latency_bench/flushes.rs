@@ -1,4 +1,5 @@
-//! What the device itself does: a bare write and flush at a fixed rate, beside a bare read of the same old segments.
+//! The `flushes` workload, which measures the device itself. It writes and flushes at a fixed rate while
+//! reading the same old segments directly.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -16,23 +17,24 @@ use super::phases::{self, Plan, Samples, Switch, Used};
 use super::topics::OldSegments;
 use super::wire::Partition;
 
-/// The file is written beforehand, so that a flush has no block to find: as good as a flush gets.
+/// The file is written in advance, so a flush never has to allocate blocks. That is the best case for a
+/// flush.
 const FILE_BYTES: usize = 16 << 20;
 const WRITE_BYTES: usize = 4096;
-/// As the kernel reads ahead.
+/// The size of the kernel's read-ahead.
 const READ_BYTES: usize = 256 << 10;
 
 #[derive(Args)]
 pub struct Options {
     #[command(flatten)]
     plan: Plan,
-    /// The log directory of a broker on which `cold-reads` ran: its old segments are read.
+    /// The log directory of a broker that `cold-reads` has run against. Its old segments are read.
     #[arg(long)]
     log_dir: PathBuf,
-    /// Flushes a second.
+    /// The number of flushes per second.
     #[arg(long, default_value_t = 200)]
     rate: u32,
-    /// Of the reader; 0: as fast as it goes.
+    /// The reader's rate limit, or 0 for no limit.
     #[arg(long, default_value_t = 0)]
     cold_mb_per_second: u64,
 }
@@ -54,7 +56,7 @@ pub fn run(options: &Options) -> Result<()> {
         reader.joined()?;
         anyhow::Ok((phases?, samples?))
     })?;
-    println!("{} KiB written and flushed {} times a second", WRITE_BYTES >> 10, options.rate);
+    println!("{} KiB written and flushed {} times per second", WRITE_BYTES >> 10, options.rate);
     phases::print_latencies("fdatasync", &samples, &phases)?;
     phases::print_cold(&phases);
     Ok(())

@@ -1,7 +1,8 @@
-//! What must not suffer: a producer at a fixed rate, and who reads its records as they come.
+//! The hot traffic whose latency is measured: a producer at a fixed rate, and a reader that consumes its
+//! records as they arrive.
 //!
-//! A request that had to wait for the one before it counts from when it was due, so that a stall
-//! is seen by all whom it held up.
+//! A request that had to wait for the previous one is timed from when it was due, so a stall shows up in
+//! every request that it delayed.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -17,21 +18,21 @@ use super::wire::{Connection, Partition};
 const TAIL_BYTES_MAX: i32 = 1 << 20;
 const ACKS_ALL: i16 = -1;
 
-/// Who must not wait.
+/// The hot load.
 #[derive(Args)]
 pub struct Load {
-    /// Each with a connection and a partition.
+    /// The number of producers, each with its own connection and partition.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(i32).range(1..))]
     pub producers: i32,
-    /// Records a second of each, one in flight.
+    /// The records per second of each producer, with one request in flight.
     #[arg(long, default_value_t = 200, value_parser = value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// Bytes of their values.
+    /// The size of a record's value in bytes.
     #[arg(long, default_value_t = 1024)]
     pub record_bytes: usize,
 }
 
-/// When each record was sent, by its offset from the first.
+/// The send time of each record, indexed by its distance from the first offset.
 #[derive(Default)]
 pub struct SentAt {
     first_offset: i64,
@@ -39,22 +40,23 @@ pub struct SentAt {
 }
 
 impl SentAt {
-    /// Of records that will begin at `first_offset`.
+    /// Creates an empty table for records that start at `first_offset`.
     pub fn from(first_offset: i64) -> Arc<Self> {
         Arc::new(Self { first_offset, ..Default::default() })
     }
 
     fn push(&self, at: SystemTime) {
-        self.times.lock().expect("no panic under the lock").push(at);
+        self.times.lock().expect("the lock is not poisoned").push(at);
     }
 
     fn of(&self, offset: i64) -> Option<SystemTime> {
         let index = usize::try_from(offset - self.first_offset).ok()?;
-        self.times.lock().expect("no panic under the lock").get(index).copied()
+        self.times.lock().expect("the lock is not poisoned").get(index).copied()
     }
 }
 
-/// Sleeps until `due`; from when on to count: the waking, or `due` if that is past.
+/// Sleeps until `due`, and returns the time to measure from. That is the wake-up time, or `due` if it had
+/// already passed.
 pub fn wait_until(due: Instant) -> SystemTime {
     let now = Instant::now();
     if due <= now {
@@ -64,7 +66,7 @@ pub fn wait_until(due: Instant) -> SystemTime {
     SystemTime::now()
 }
 
-/// One record a request, one request at a time, `acks=all`.
+/// Produces one record per request with `acks=all`, one request at a time.
 pub fn produce(
     address: SocketAddr,
     to: &Partition,
@@ -76,7 +78,7 @@ pub fn produce(
     let mut connection = Connection::open(address)?;
     let batch = topics::batch(1, record_bytes);
     let mut samples = Samples::default();
-    // Producers with one rate must not all meet.
+    // Stagger the producers, which would otherwise all send at the same moment.
     let mut due = Instant::now() + interval * u32::try_from(to.index)? / 7;
     while !switch.is_over() {
         due += interval;
@@ -89,7 +91,7 @@ pub fn produce(
     Ok(samples)
 }
 
-/// Reads at the end of the log: from the sending of each record until it is here.
+/// Reads at the end of the log, and measures the time from sending each record to receiving it.
 pub fn tail(address: SocketAddr, from: &Partition, sent_at: &SentAt, switch: &Switch) -> Result<Samples> {
     let mut connection = Connection::open(address)?;
     let mut samples = Samples::default();
@@ -98,7 +100,7 @@ pub fn tail(address: SocketAddr, from: &Partition, sent_at: &SentAt, switch: &Sw
         let mut seen = Vec::new();
         (_, next) = connection.fetch(from, next, TAIL_BYTES_MAX, |offset| seen.push(offset))?;
         for offset in seen {
-            let sent = sent_at.of(offset).context("a record that nobody sent")?;
+            let sent = sent_at.of(offset).context("received a record that was not sent")?;
             samples.push(sent, connection.answered_at());
         }
     }

@@ -1,7 +1,8 @@
-//! The least that a broker does: writes to a file what it gets, and answers. A thread and a file each connection.
+//! The `least` server, which does the minimum that a broker must: it writes each request to a file and
+//! responds. Each connection has its own thread and file.
 //!
-//! What `steady` sees of it is nearly all the machine's own time. It understands only what `steady` sends, and its files
-//! go when it ends.
+//! The latency that `steady` measures against it is almost entirely due to the machine. It understands only
+//! the requests that `steady` sends, and its files are deleted when it exits.
 
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read, Write};
@@ -24,10 +25,10 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Args)]
 pub struct Options {
-    /// Where to listen.
+    /// The address to listen on.
     #[arg(value_name = "IP:PORT")]
     listen: SocketAddr,
-    /// Where the files go, one a connection.
+    /// The directory for the files, one per connection.
     #[arg(long)]
     log_dir: PathBuf,
 }
@@ -65,17 +66,17 @@ fn serve(mut stream: &TcpStream, mut file: File) -> Result<()> {
         input.read_exact(request)?;
         file.write_all(request)?;
         let [key_high, key_low, _, _, correlation_id @ ..] =
-            *request.first_chunk::<8>().context("too short")?;
+            *request.first_chunk::<8>().context("a request is too short")?;
         let key = i16::from_be_bytes([key_high, key_low]);
         let Some((_, answer)) = answers.iter_mut().find(|(api, _)| api.code() == key) else {
-            bail!("a request of API {key}");
+            bail!("unsupported API key {key}");
         };
         answer[4..8].copy_from_slice(&correlation_id);
         stream.write_all(answer)?;
     }
 }
 
-/// Whole frames, each with room for the correlation id behind the length.
+/// Complete response frames. Each has a placeholder for the correlation id after the length.
 fn answers() -> Result<[(ApiKey, Vec<u8>); 3]> {
     let partitions = vec![PartitionProduceResponse::default()];
     let topic = TopicProduceResponse { partition_responses: partitions, ..Default::default() };

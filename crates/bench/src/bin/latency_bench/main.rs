@@ -1,11 +1,12 @@
-//! How long clients wait, of any broker, over the wire: at a fixed rate (`steady`), and beside readers of old segments
-//! that are no longer in memory (`cold-reads`). And how long the machine takes without a broker: for a flush (`flushes`),
-//! and for a server that only writes and answers (`least`).
+//! Measures the client latency of any broker over the network, either at a fixed rate (`steady`) or alongside
+//! readers of old segments that are no longer in memory (`cold-reads`). It also measures the machine without
+//! a broker: the cost of a flush (`flushes`), and of a server that only writes and responds (`least`).
 //!
-//! A request that was held up by the one before it counts from when it was due, and an answer when the kernel has it
-//! ([`arrival`]). What it deliberately does not do: judge. It prints what it saw; `docs/performance.md` says what is wanted.
+//! A request that the previous one delayed is timed from when it was due. A response is timed when the kernel
+//! receives it (see [`arrival`]). The program prints measurements without judging them. `docs/performance.md`
+//! has the targets.
 //!
-//! Invariant: an answer that is not what a healthy broker gives ends the run with an error.
+//! Invariant: any response that a healthy broker would not send ends the run with an error.
 
 mod arrival;
 mod beside_cold;
@@ -23,7 +24,7 @@ use std::thread::ScopedJoinHandle;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-/// How long clients of a broker wait.
+/// Measure the latency that a broker's clients see.
 #[derive(Parser)]
 #[command(name = "latency_bench")]
 struct Arguments {
@@ -33,13 +34,14 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum What {
-    /// Producers at a fixed rate, against several brokers in turn.
+    /// Produce at a fixed rate to several brokers in turn.
     Steady(steady::Options),
-    /// Producers and readers at the log's end, without and with readers of old segments.
+    /// Produce and read at the end of the log, with and without readers of old segments.
     ColdReads(beside_cold::Options),
-    /// The device alone: flushes beside reads, on the files that `cold-reads` left.
+    /// Measure the device alone: flush while reading the files that `cold-reads` left behind.
     Flushes(flushes::Options),
-    /// A server for `steady` that only writes what it gets and answers: how much of a broker's time is the machine's.
+    /// Run a minimal server for `steady` that only writes each request and responds, to show the machine's
+    /// share of the latency.
     Least(least::Options),
 }
 
@@ -52,7 +54,7 @@ fn main() -> Result<()> {
     }
 }
 
-/// A thread's outcome; its panic is this thread's.
+/// Joins a thread and returns its result, propagating any panic to the calling thread.
 trait Joined {
     type Outcome;
     fn joined(self) -> Self::Outcome;

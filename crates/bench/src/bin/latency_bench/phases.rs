@@ -1,4 +1,5 @@
-//! Phases without and with cold reads in turn, so that what else the machine does falls on both; and what they show.
+//! Alternates phases with and without cold reads, so that background activity on the machine affects both
+//! equally, and prints the results.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
@@ -7,20 +8,20 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Result, bail};
 use clap::Args;
 
-/// After the eviction and before a phase counts.
+/// The pause between the eviction and the start of measurement.
 const SETTLE: Duration = Duration::from_millis(500);
 
 #[derive(Args, Clone, Copy)]
 pub struct Plan {
-    /// Phases of each kind.
+    /// The number of phases of each kind.
     #[arg(long, default_value_t = 8)]
     pub pairs: usize,
-    /// What is measured of each phase; half a second before it is not.
+    /// How long each phase is measured, after half a second of settling.
     #[arg(long, default_value_t = 3.0)]
     pub phase_seconds: f64,
 }
 
-/// What the threads are told, and what cold readers tell.
+/// Signals the current phase to the threads, and counts the bytes that the cold readers have read.
 #[derive(Default)]
 pub struct Switch {
     is_over: AtomicBool,
@@ -29,11 +30,11 @@ pub struct Switch {
     cold_bytes: AtomicU64,
 }
 
-/// When something was sent, and how long it took.
+/// The send time and latency of each request.
 #[derive(Default)]
 pub struct Samples(Vec<(SystemTime, Duration)>);
 
-/// A measured stretch of time.
+/// A measured period of time.
 pub struct Phase {
     from: SystemTime,
     to: SystemTime,
@@ -43,7 +44,7 @@ pub struct Phase {
     device_bytes: u64,
 }
 
-/// What the broker has used so far.
+/// The resources that the broker has used so far.
 #[derive(Clone, Copy, Default)]
 pub struct Used {
     pub cpu: Duration,
@@ -55,11 +56,11 @@ impl Switch {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Waits until cold reads are wanted; false once all is over.
+    /// Waits for a cold phase. Returns `false` once the run has ended.
     pub fn wait_for_cold(&self) -> bool {
-        let mut is_cold = self.is_cold.lock().expect("no panic under the lock");
+        let mut is_cold = self.is_cold.lock().expect("the lock is not poisoned");
         while !*is_cold && !self.is_over() {
-            is_cold = self.changed.wait(is_cold).expect("no panic under the lock");
+            is_cold = self.changed.wait(is_cold).expect("the lock is not poisoned");
         }
         !self.is_over()
     }
@@ -69,7 +70,7 @@ impl Switch {
     }
 
     fn set_cold(&self, wanted: bool) {
-        *self.is_cold.lock().expect("no panic under the lock") = wanted;
+        *self.is_cold.lock().expect("the lock is not poisoned") = wanted;
         self.changed.notify_all();
     }
 
@@ -88,7 +89,7 @@ impl Samples {
         self.0.append(&mut other.0);
     }
 
-    /// Microseconds of what was sent from then on, sorted.
+    /// The sorted latencies, in microseconds, of the requests that were sent at or after `from`.
     pub fn since(&self, from: SystemTime) -> Vec<u128> {
         let mut taken: Vec<u128> =
             self.0.iter().filter(|(at, _)| *at >= from).map(|(_, took)| took.as_micros()).collect();
@@ -97,12 +98,14 @@ impl Samples {
     }
 
     fn within(&self, phase: &Phase) -> impl Iterator<Item = Duration> {
-        let (from, to) = (phase.from, phase.to);
+        let from = phase.from;
+        let to = phase.to;
         self.0.iter().filter(move |(at, _)| (from..to).contains(at)).map(|(_, took)| *took)
     }
 }
 
-/// Goes through all phases. `evict` is called before each; the threads are told when it is over, whatever comes.
+/// Runs all phases, calling `evict` before each. The threads are signalled to stop at the end, even after an
+/// error.
 pub fn run(
     plan: Plan,
     switch: &Switch,
@@ -116,10 +119,12 @@ pub fn run(
             evict()?;
             switch.set_cold(is_cold);
             std::thread::sleep(SETTLE);
-            let (before, from) = (used()?, SystemTime::now());
+            let before = used()?;
+            let from = SystemTime::now();
             let cold_before = switch.cold_bytes.load(Ordering::Relaxed);
             std::thread::sleep(Duration::from_secs_f64(plan.phase_seconds));
-            let (after, to) = (used()?, SystemTime::now());
+            let after = used()?;
+            let to = SystemTime::now();
             let cold_bytes = switch.cold_bytes.load(Ordering::Relaxed) - cold_before;
             switch.set_cold(false);
             phases.push(Phase {
@@ -138,9 +143,10 @@ pub fn run(
     outcome.map(|()| phases)
 }
 
-/// One line a figure: without, beside cold reads, their ratio.
+/// Prints one line per percentile: the latency without cold reads, the latency with them, and the ratio.
 pub fn print_latencies(what: &str, samples: &Samples, phases: &[Phase]) -> Result<()> {
-    let [alone, beside] = [false, true].map(|is_cold| Latencies::of(samples, phases, is_cold));
+    let alone = Latencies::of(samples, phases, false);
+    let beside = Latencies::of(samples, phases, true);
     if alone.all.is_empty() || beside.all.is_empty() {
         bail!("{what}: no samples");
     }
@@ -148,11 +154,11 @@ pub fn print_latencies(what: &str, samples: &Samples, phases: &[Phase]) -> Resul
     for (name, share) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
         line(name, &[at(&alone.all, share)], &[at(&beside.all, share)]);
     }
-    line("p99 of a phase", &alone.p99s, &beside.p99s);
+    line("p99 per phase", &alone.p99s, &beside.p99s);
     Ok(())
 }
 
-/// What the cold readers got, and what it cost.
+/// Prints the cold readers' throughput and its CPU cost.
 pub fn print_cold(phases: &[Phase]) {
     let sum = |is_cold: bool| {
         let of = phases.iter().filter(move |phase| phase.is_cold == is_cold);
@@ -167,8 +173,8 @@ pub fn print_cold(phases: &[Phase]) {
     let share = cpu.as_secs_f64() / wall.as_secs_f64();
     let seconds = wall.as_secs_f64();
     println!(
-        "cold reads: {:.0} MB/s, {:.0} MB/s of them from the device; CPU {:.0} % of a core instead of {:.0} %: \
-         {:.2} s a GB",
+        "cold reads: {:.0} MB/s, of which {:.0} MB/s from the device; CPU {:.0} % of a core instead \
+         of {:.0} %: {:.2} s per GB",
         cold_bytes as f64 / 1e6 / seconds,
         device_bytes as f64 / 1e6 / seconds,
         share * 100.0,
@@ -178,15 +184,16 @@ pub fn print_cold(phases: &[Phase]) {
 }
 
 struct Latencies {
-    /// Of all phases, sorted.
+    /// The latencies of all phases, sorted.
     all: Vec<u128>,
-    /// Of each phase, sorted.
+    /// The p99 of each phase, sorted.
     p99s: Vec<u128>,
 }
 
 impl Latencies {
     fn of(samples: &Samples, phases: &[Phase], is_cold: bool) -> Self {
-        let (mut all, mut p99s) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut p99s = Vec::new();
         for phase in phases.iter().filter(|phase| phase.is_cold == is_cold) {
             let mut taken: Vec<u128> = samples.within(phase).map(|took| took.as_micros()).collect();
             taken.sort_unstable();
@@ -205,7 +212,7 @@ pub fn at(sorted: &[u128], share: f64) -> u128 {
     sorted[((sorted.len() - 1) as f64 * share) as usize]
 }
 
-/// The median of sorted values, with the range where there are several.
+/// Formats the median of sorted values, followed by their range if there are several.
 pub fn told(values: &[u128]) -> String {
     match values {
         [one] => one.to_string(),
@@ -215,5 +222,5 @@ pub fn told(values: &[u128]) -> String {
 
 fn line(name: &str, alone: &[u128], beside: &[u128]) {
     let ratio = at(beside, 0.5) as f64 / at(alone, 0.5) as f64;
-    println!("  {name:<15} {:<24} beside cold reads {:<24} {ratio:.2}", told(alone), told(beside));
+    println!("  {name:<15} {:<24} with cold reads {:<24} {ratio:.2}", told(alone), told(beside));
 }
