@@ -1,7 +1,9 @@
-//! From sources to a [`BrokerConfig`]: every key is judged, and whatever has no effect is said.
+//! Builds a [`BrokerConfig`] from its sources. Every key is validated, and every key that has no effect is
+//! reported.
 //!
-//! All problems are reported at once. An unknown key is a warning with the nearest known one; a key of Kafka's without
-//! effect here is a warning; one whose neglect would weaken safety stops the start.
+//! All problems are reported together. An unknown key causes a warning that suggests the nearest known key. A
+//! Kafka key that has no effect in Klamm also causes a warning, unless ignoring it would weaken safety. In
+//! that case startup fails.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
@@ -20,23 +22,24 @@ use super::{
 
 const UNKNOWN: &str = "is not a known key and has no effect";
 
-/// A configuration that the broker can start with.
+/// A valid configuration, with which the broker can start.
 #[derive(Clone, Debug)]
 pub struct Loaded {
     /// The typed values.
     pub config: BrokerConfig,
-    /// What the operator should know, one line each.
+    /// Warnings for the operator, one line each.
     pub warnings: Vec<String>,
 }
 
-/// One reason not to start: where, which key, what is wrong and what to do, in one line.
+/// One configuration error. It is displayed as one line with the origin, the key, the problem and how to fix
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// Where the key was given; empty for defaults.
+    /// Where the key was set. Empty for a default.
     pub origin: String,
     /// The key.
     pub key: String,
-    /// What is wrong.
+    /// What is wrong, and how to fix it.
     pub problem: String,
 }
 
@@ -49,18 +52,19 @@ impl fmt::Display for ConfigProblem {
     }
 }
 
-/// Why the broker cannot start with this configuration.
+/// The reasons why the broker cannot start with a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigProblems {
-    /// A source cannot be read.
+    /// A source cannot be parsed.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// Values are wrong.
+    /// Some values are invalid.
     #[error("{}", .0.iter().map(ConfigProblem::to_string).collect::<Vec<_>>().join("\n"))]
     Values(Vec<ConfigProblem>),
 }
 
-/// Reads and checks all that was given. `host_name` is the machine's, for listeners on every interface.
+/// Parses and validates the configuration. `host_name` is the machine's name, which is advertised for
+/// listeners that bind all interfaces.
 pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, ConfigProblems> {
     let (mut given, mut warnings) = sources.merge()?;
     let mut problems = providers::resolve(&mut given, sources);
@@ -93,13 +97,13 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, Config
     Err(ConfigProblems::Values(problems.into_iter().map(described).collect()))
 }
 
-/// The JAAS file that Java would read.
+/// Returns the JAAS file that a JVM would read.
 fn jaas_file(java_properties: &BTreeMap<String, String>) -> Option<PathBuf> {
     let path = java_properties.get("java.security.auth.login.config")?.trim_start_matches('=');
     Some(path.strip_prefix("file:").unwrap_or(path).into())
 }
 
-/// Judges each key by itself; returns the problems by key.
+/// Validates each key individually. Returns (key, problem) pairs.
 fn judge_all(given: &BTreeMap<String, Given>, warnings: &mut Vec<String>) -> Vec<(String, String)> {
     let mut problems = Vec::new();
     for (key, given) in given {
@@ -112,7 +116,8 @@ fn judge_all(given: &BTreeMap<String, Given>, warnings: &mut Vec<String>) -> Vec
                     && is_stray(key, &given.value) =>
             {
                 warnings.push(format!(
-                    "{origin}: this line has no known key and no effect; is it the rest of the line before?"
+                    "{origin}: this line has no known key and has no effect; does it belong to the \
+                     previous line?"
                 ));
             }
             Ok(Some(warning)) => warnings.push(format!("{origin}: {key} {warning}")),
@@ -122,7 +127,7 @@ fn judge_all(given: &BTreeMap<String, Given>, warnings: &mut Vec<String>) -> Vec
     problems
 }
 
-/// Finds security settings that guard nothing; returns the problems by key.
+/// Finds security settings that have no effect. Returns (key, problem) pairs.
 fn check_guards(
     config: &BrokerConfig,
     given: &BTreeMap<String, Given>,
@@ -136,8 +141,8 @@ fn check_guards(
             warnings.push(format!("{}: {key} has no effect without {lacking}", given.origin));
         } else if key.ends_with("sasl.jaas.config") && given.value.contains("\"${") {
             warnings.push(format!(
-                "{}: {key} has a value that begins with ${{; it is taken literally, as in Kafka. For a variable, see \
-                 config.providers",
+                "{}: {key} contains a value that starts with ${{, which is taken literally, as in \
+                 Kafka; to substitute a variable, see config.providers",
                 given.origin
             ));
         }
@@ -145,7 +150,7 @@ fn check_guards(
     problems
 }
 
-/// What a key of security would need to guard anything.
+/// Returns the missing prerequisite of a security setting, if it has no effect without one.
 fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static str> {
     let definition = broker_definition(key)
         .filter(|it| it.support == Support::Honoured && !is_neutral(it, &given.value))?;
@@ -157,18 +162,17 @@ fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static s
         "super.users" | "allow.everyone.if.no.acl.found" if !config.has_authorizer => {
             Some("authorizer.class.name")
         }
-        "sasl.jaas.config" if meant.is_none() => Some("listener.name.NAME.MECHANISM. before it"),
+        "sasl.jaas.config" if meant.is_none() => Some("the prefix listener.name.NAME.MECHANISM."),
         name if name.starts_with("ssl.") && !protocols.any(|it| it.has_tls()) => {
-            Some("a listener with SSL or SASL_SSL")
+            Some("an SSL or SASL_SSL listener")
         }
-        name if name.starts_with("sasl.") && !protocols.any(|it| it.has_sasl()) => {
-            Some("a listener with SASL")
-        }
+        name if name.starts_with("sasl.") && !protocols.any(|it| it.has_sasl()) => Some("a SASL listener"),
         _ => None,
     }
 }
 
-/// A key that asks for an authorizer or for client certificates, and would have no effect because its name is wrong.
+/// Detects a key that is meant to enable an authorizer or require client certificates, but has no effect
+/// because it is misspelled.
 fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<String> {
     const AUTHORIZER: &str = "authorizer.class.name";
     const CLIENT_AUTH: &str = "ssl.client.auth";
@@ -207,23 +211,24 @@ fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<Strin
         format!("did you mean {AUTHORIZER}?")
     } else if means_client_auth && !open.is_empty() {
         format!(
-            "write {CLIENT_AUTH}, or listener.name.NAME.{CLIENT_AUTH} for one of: {}. In a variable, write the _ of a name as __",
+            "use {CLIENT_AUTH}, or listener.name.NAME.{CLIENT_AUTH} where NAME is one of: {}. In an \
+             environment variable, write each _ in a listener name as __",
             open.join(", ")
         )
     } else {
         return None;
     };
-    Some(format!("has no effect, and starting without it would leave the broker open; {advice}"))
+    Some(format!("has no effect, and starting without it would leave the broker unprotected; {advice}"))
 }
 
 fn origin_of(given: &BTreeMap<String, Given>, key: &str) -> String {
     given.get(key).map(|given| given.origin.to_string()).unwrap_or_default()
 }
 
-/// What there is to say about one given key: a warning or a problem.
+/// Validates one key. Returns `Ok(Some(_))` for a warning and `Err(_)` for an error.
 fn judge(key: &str, given: &Given) -> Result<Option<String>, String> {
     let Some(definition) = broker_definition(key) else {
-        // Behind this stand the client properties of other clusters, which the console checks.
+        // Keys with this prefix are client properties for other clusters. The console validates them.
         return Ok((!key.starts_with("klamm.cluster.")).then(|| about_unknown(key)));
     };
     parse_value(definition, &given.value).map_err(|error| about_value(definition, &given.value, &error))?;
@@ -234,16 +239,16 @@ fn judge(key: &str, given: &Given) -> Result<Option<String>, String> {
                     .contains(&key)
             }) && !is_security_of_a_listener(key) =>
         {
-            Some("is not honoured yet for a single listener; it has no effect".to_owned())
+            Some("cannot be set per listener yet and has no effect".to_owned())
         }
         Support::Honoured => None,
-        Support::Later => Some("is not honoured yet; it has no effect".to_owned()),
-        Support::Never => Some("has no counterpart in Klamm; it has no effect".to_owned()),
+        Support::Later => Some("is not supported yet and has no effect".to_owned()),
+        Support::Never => Some("does not apply to Klamm and has no effect".to_owned()),
         Support::Stops if is_neutral(definition, &given.value) => None,
         Support::Stops => {
             return Err(format!(
-                "Klamm does not honour this yet, and starting without it would weaken what it is there to guard; \
-                 remove it only if that is acceptable{}",
+                "is not supported yet, and starting without it would weaken the protection that it \
+                 provides; remove it only if that is acceptable{}",
                 definition
                     .default
                     .filter(|text| !text.is_empty())
@@ -262,9 +267,13 @@ fn about_unknown(key: &str) -> String {
     if let Some(topic) = topic_definitions().get(key) {
         return match topic.synonyms.first() {
             Some(broker) => {
-                format!("is a topic's key and has no effect here; for all topics set {}", broker.name)
+                format!(
+                    "is a topic setting and has no effect here; to change the default for all topics, set \
+                     {}",
+                    broker.name
+                )
             }
-            None => "is a topic's key and has no effect here".to_owned(),
+            None => "is a topic setting and has no effect here".to_owned(),
         };
     }
     let known = broker_definitions().iter().map(|definition| definition.name);
@@ -276,7 +285,7 @@ fn about_unknown(key: &str) -> String {
 
 fn about_value(definition: &Definition, text: &str, error: &ConfigError) -> String {
     if definition.is_sensitive() {
-        return "cannot be read".to_owned();
+        return "has an invalid value, which is not shown because it is sensitive".to_owned();
     }
     match definition.allowed() {
         Some(allowed) => format!("{:?} is not allowed; allowed: {allowed}", text.trim()),
@@ -294,74 +303,73 @@ mod tests {
     }
 
     fn warnings(file: &str) -> Vec<String> {
-        load(&sources(file), Some("machine")).expect("loads").warnings
+        load(&sources(file), Some("machine")).expect("the configuration is valid").warnings
     }
 
     fn refusal(file: &str) -> String {
-        load(&sources(file), Some("machine")).expect_err("refused").to_string()
+        load(&sources(file), Some("machine")).expect_err("the configuration is invalid").to_string()
     }
 
     #[test]
-    fn nothing_given_is_enough_to_start() {
-        let loaded = load(&Sources::default(), None).expect("loads");
+    fn an_empty_configuration_is_valid() {
+        let loaded = load(&Sources::default(), None).expect("the configuration is valid");
         assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
         assert!(loaded.config.layers.given.contains_key("broker.id"));
     }
 
     #[test]
-    fn a_key_without_effect_is_never_silent() {
+    fn keys_without_effect_cause_warnings() {
         assert_eq!(
             warnings("num.partition=3\nretention.ms=5\nremote.storage.enable=true\nzookeeper.connect=a:1\n"),
             [
                 "server.properties:1: num.partition is not a known key and has no effect; did you mean num.partitions?",
-                "server.properties:3: remote.storage.enable is a topic's key and has no effect here",
-                "server.properties:2: retention.ms is a topic's key and has no effect here; for all topics set \
-                 log.retention.ms",
+                "server.properties:3: remote.storage.enable is a topic setting and has no effect here",
+                "server.properties:2: retention.ms is a topic setting and has no effect here; to \
+                 change the default for all topics, set log.retention.ms",
                 "server.properties:4: zookeeper.connect is not a known key and has no effect",
             ]
         );
         assert_eq!(
             warnings("log.preallocate=true\nnum.io.threads=8\nnum.partitions=2\n"),
             [
-                "server.properties:1: log.preallocate is not honoured yet; it has no effect",
-                "server.properties:2: num.io.threads has no counterpart in Klamm; it has no effect",
+                "server.properties:1: log.preallocate is not supported yet and has no effect",
+                "server.properties:2: num.io.threads does not apply to Klamm and has no effect",
             ]
         );
         assert_eq!(
             warnings("listener.name.plaintext.num.partitions=5"),
-            ["server.properties:1: listener.name.plaintext.num.partitions is not honoured yet for a single \
-              listener; it has no effect"]
+            ["server.properties:1: listener.name.plaintext.num.partitions cannot be set per listener \
+                 yet and has no effect"]
         );
     }
 
     #[test]
-    fn a_line_that_may_be_a_wrapped_password_is_not_repeated() {
+    fn a_line_that_may_be_a_wrapped_password_is_not_echoed() {
         for password in ["Tr0ub4dor3", "Tr0ub.4dor3", "Tr0ub:4dor3", "VHIwdWI0ZG9yMw=="] {
             assert_eq!(
                 warnings(&format!("ssl.truststore.password=\n  {password}\n")),
-                [
-                    "server.properties:2: this line has no known key and no effect; is it the rest of the line before?"
-                ]
+                ["server.properties:2: this line has no known key and has no effect; does it \
+                     belong to the previous line?"]
             );
         }
     }
 
     #[test]
-    fn every_honoured_looking_key_has_a_verdict() {
+    fn every_default_is_valid_and_only_ignored_keys_warn() {
         for definition in broker_definitions().iter() {
             let Some(default) = definition.default else { continue };
             let given = Given { value: default.to_owned(), origin: Origin::CommandLine };
             if definition.name == "controller.listener.names" {
                 continue;
             }
-            let verdict = judge(definition.name, &given).expect("a default is allowed");
+            let verdict = judge(definition.name, &given).expect("the default is valid");
             let silent = matches!(definition.support, Support::Honoured | Support::Stops);
             assert_eq!(verdict.is_none(), silent, "{}", definition.name);
         }
     }
 
     #[test]
-    fn bad_values_are_named_together_with_what_is_allowed() {
+    fn invalid_values_are_reported_with_the_allowed_values() {
         assert_eq!(
             refusal("\nlog.segment.bytes=12\nnum.partitions=many\nauto.create.topics.enable=yes\n"),
             "server.properties:4: auto.create.topics.enable: \"yes\" is not allowed; allowed: true, false\n\
@@ -371,15 +379,15 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_does_not_repeat_a_password_that_a_backslash_has_pulled_in() {
+    fn errors_do_not_echo_a_password_joined_by_a_stray_backslash() {
         for key in ["ssl.client.auth=required", "listeners=SSL://:1", "num.partitions=1"] {
-            let refusal = refusal(&format!("{key} \\\nssl.key.password=Tr0ub4dor"));
-            assert!(!refusal.to_lowercase().contains("tr0ub4dor"), "{refusal}");
+            let error = refusal(&format!("{key} \\\nssl.key.password=Tr0ub4dor"));
+            assert!(!error.to_lowercase().contains("tr0ub4dor"), "{error}");
         }
     }
 
     #[test]
-    fn what_guards_stops_the_start() {
+    fn misspelled_or_unsupported_security_settings_prevent_startup() {
         for key in [
             "authorizer",
             "authorizer.class",
@@ -402,7 +410,7 @@ mod tests {
             "listener.name.with.underscore.ssl.client.auth",
         ] {
             assert!(
-                refusal(&format!("listeners=SSL://:1\n{key}=required")).contains("for one of: ssl."),
+                refusal(&format!("listeners=SSL://:1\n{key}=required")).contains("is one of: ssl."),
                 "{key}"
             );
         }
@@ -415,12 +423,12 @@ mod tests {
             assert_eq!(warnings(&format!("listeners=SSL://:1\n{harmless}")).len(), 1, "{harmless}");
         }
         assert!(warnings("listeners=SSL://:1\nlistener.name.SSL.ssl.client.auth=required").is_empty());
-        assert!(refusal("ssl.key.password=${env:PW}").contains("config.providers does not name"));
+        assert!(refusal("ssl.key.password=${env:PW}").contains("config.providers does not list"));
         for guard in ["create.topic.policy.class.name=Policy", "alter.config.policy.class.name=Policy"] {
             assert!(refusal(guard).contains("would weaken"), "{guard}");
         }
 
-        // Without an authorizer, or a listener for them, they guard nothing, in Kafka either.
+        // Without an authorizer or a matching listener, these settings have no effect in Kafka either.
         for idle in [
             "super.users=User:admin",
             "allow.everyone.if.no.acl.found=true",
@@ -440,13 +448,13 @@ mod tests {
     }
 
     #[test]
-    fn secrets_do_not_reach_messages() {
+    fn secrets_do_not_appear_in_messages() {
         let file = "ssl.keystore.password=hunter2\nssl.key.password=hunter2\n";
         assert!(!warnings(file).join("\n").contains("hunter2"));
     }
 
     #[test]
-    fn kafkas_shipped_file_starts() {
+    fn kafkas_shipped_config_file_is_accepted() {
         let file = "process.roles=broker,controller\nnode.id=1\ncontroller.quorum.bootstrap.servers=localhost:9093\n\
             listeners=PLAINTEXT://:9092,CONTROLLER://:9093\ninter.broker.listener.name=PLAINTEXT\n\
             advertised.listeners=PLAINTEXT://localhost:9092,CONTROLLER://localhost:9093\n\
@@ -455,7 +463,7 @@ mod tests {
             SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL\n\
             num.network.threads=3\nsocket.request.max.bytes=104857600\nlog.dirs=/tmp/kraft-combined-logs\n\
             num.partitions=1\noffsets.topic.replication.factor=1\nlog.retention.hours=168\n";
-        let loaded = load(&sources(file), None).expect("loads");
+        let loaded = load(&sources(file), None).expect("the configuration is valid");
         assert_eq!(loaded.config.listeners.len(), 1);
         assert_eq!(loaded.warnings.len(), 1, "{:?}", loaded.warnings);
     }

@@ -1,6 +1,6 @@
-//! Holds the tables of docs/configuration.md to the definitions. Tests only.
+//! Tests that the tables in `docs/configuration.md` match the definitions.
 //!
-//! When it fails it prints the table that the page should have.
+//! A failing test prints the table that the page should contain.
 
 use klamm_cluster::config::{
     Definition, Support, UpdateMode, Visibility, broker_definitions, topic_definitions,
@@ -9,8 +9,9 @@ use klamm_cluster::config::{
 const PAGE: &str = include_str!("../../../../docs/configuration.md");
 
 fn table_of_page(name: &str) -> &'static str {
-    let (_, rest) = PAGE.split_once(&format!("<!-- {name} -->\n")).expect("the page has the table's mark");
-    rest.split_once("<!-- end -->").expect("the table ends").0
+    let (_, rest) =
+        PAGE.split_once(&format!("<!-- {name} -->\n")).expect("the page has the table's start marker");
+    rest.split_once("<!-- end -->").expect("the table has an end marker").0
 }
 
 fn code(text: &str) -> String {
@@ -47,7 +48,7 @@ fn the_page_lists_every_honoured_broker_key() {
     let mut expected =
         "| key | type | default | while running | what it decides |\n|---|---|---|---|---|\n".to_owned();
     for definition in broker_definitions().iter().filter(is_honoured) {
-        // Listeners and providers are dynamic in Kafka and read at start only here.
+        // Listeners and providers are dynamic in Kafka, but Klamm reads them only at startup.
         let is_dynamic = definition.update_mode == UpdateMode::ClusterWide
             && definition.name != "config.providers"
             || definition.name == "cordoned.log.dirs";

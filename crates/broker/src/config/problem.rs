@@ -1,4 +1,4 @@
-//! What is said of keys that pass their own checks and do not fit together.
+//! The error type for keys that are valid individually but inconsistent with each other.
 
-/// The key to change, and what is wrong.
+/// The key to change, and a description of what is wrong.
 pub(super) type Problem = (&'static str, String);

@@ -1,7 +1,10 @@
-//! Kafka's configuration providers (KIP-297, KIP-421): `${NAME:PATH:KEY}` in a value stands for text from a file or a variable.
+//! Kafka's configuration providers (KIP-297, KIP-421). `${NAME:PATH:KEY}` in a value is replaced with text
+//! from a file or an environment variable.
 //!
-//! **Invariants:** a placeholder is never left in a secret, where its text would become the password; Kafka leaves it. An
-//! error names the placeholder and never its value.
+//! **Invariants:**
+//! - An unresolved placeholder is never left in a secret, where the placeholder itself would become the
+//!   password. Kafka does leave it.
+//! - An error names the placeholder, never its value.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -15,17 +18,17 @@ use super::sources::{Given, Sources};
 const PROVIDERS: &str = "config.providers";
 const PACKAGE: &str = "org.apache.kafka.common.config.provider.";
 
-/// A reference in a value.
+/// A reference to a provider within a value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Placeholder<'a> {
-    /// With `${` and `}`.
+    /// The full text, including `${` and `}`.
     text: &'a str,
     provider: &'a str,
     path: &'a str,
     key: &'a str,
 }
 
-/// The references in `value`, in order.
+/// Returns the placeholders in `value`, in order.
 pub(crate) fn placeholders(value: &str) -> impl Iterator<Item = Placeholder<'_>> {
     let starts = value.match_indices("${").map(|(start, _)| start);
     starts.filter_map(|start| {
@@ -38,7 +41,8 @@ pub(crate) fn placeholders(value: &str) -> impl Iterator<Item = Placeholder<'_>>
     })
 }
 
-/// Replaces the placeholders in all values, and takes the providers' own keys out. Returns the problems by key.
+/// Replaces the placeholders in all values, and removes the providers' own keys. Returns (key, problem)
+/// pairs.
 pub(super) fn resolve(given: &mut BTreeMap<String, Given>, sources: &Sources) -> Vec<(String, String)> {
     let settings = given.extract_if(.., |key, _| key.starts_with("config.providers."));
     let providers = Providers {
@@ -64,7 +68,8 @@ struct Providers<'a> {
 }
 
 impl Providers<'_> {
-    /// A misspelt restriction would leave a provider open.
+    /// Rejects an unknown provider setting, because a misspelled restriction would leave the provider
+    /// unrestricted.
     fn judge(&self, key: &str) -> Option<(String, String)> {
         let name_in = |provider: &String| key.strip_prefix(&format!("{PROVIDERS}.{provider}."));
         let (provider, name) = self.names.iter().find_map(|provider| Some((provider, name_in(provider)?)))?;
@@ -72,26 +77,28 @@ impl Providers<'_> {
             "EnvVarConfigProvider" => "param.allowlist.pattern",
             _ => "param.allowed.paths",
         };
-        let problem = format!("is not a setting of this provider, which has only class and {restriction}");
+        let problem =
+            format!("is not a setting of this provider, which supports only class and {restriction}");
         (name != "class" && name != restriction).then(|| (key.to_owned(), problem))
     }
 
-    /// What a provider returns is not searched for placeholders again.
+    /// Replaces the placeholders in `value`. Text that a provider returns is not searched for more
+    /// placeholders.
     fn replace_in(&self, value: &str, is_secret: bool) -> Result<String, String> {
         let mut replaced = String::new();
         let mut rest = value;
         loop {
             let Some(placeholder) = placeholders(rest).next() else { return Ok(replaced + rest) };
             let Placeholder { text, provider, .. } = placeholder;
-            let (before, after) = rest.split_once(text).expect("it was found there");
+            let (before, after) = rest.split_once(text).expect("the placeholder was found in this text");
             replaced += before;
             if self.names.iter().any(|name| name == provider) {
                 replaced +=
                     &self.look_up(&placeholder).map_err(|why| format!("cannot resolve {text}: {why}"))?;
             } else if is_secret {
                 return Err(format!(
-                    "has a placeholder for the provider {provider}, which {PROVIDERS} does not name; add it there, and set \
-                     {PROVIDERS}.{provider}.class"
+                    "has a placeholder for provider {provider}, which {PROVIDERS} does not list; add \
+                     it there, and set {PROVIDERS}.{provider}.class"
                 ));
             } else {
                 replaced += text;
@@ -110,10 +117,10 @@ impl Providers<'_> {
         match self.setting(provider, "class").and_then(|class| class.strip_prefix(PACKAGE)) {
             Some("EnvVarConfigProvider") if path.is_empty() => self.variable(provider, key),
             Some("EnvVarConfigProvider") => {
-                Err(format!("a variable has no path; write ${{{provider}:NAME}}"))
+                Err(format!("an environment variable has no path; use ${{{provider}:NAME}}"))
             }
             Some("FileConfigProvider" | "DirectoryConfigProvider") if path.is_empty() => {
-                Err(format!("write ${{{provider}:PATH:KEY}}"))
+                Err(format!("the path is missing; use ${{{provider}:PATH:KEY}}"))
             }
             Some("FileConfigProvider") => {
                 let entries = parse_properties(&self.read(provider, Path::new(path))?)
@@ -129,16 +136,18 @@ impl Providers<'_> {
                 Ok(self.read(provider, &Path::new(path).join(key))?.trim_end_matches(['\r', '\n']).to_owned())
             }
             _ => Err(format!(
-                "set {PROVIDERS}.{provider}.class to {PACKAGE}FileConfigProvider, or to DirectoryConfigProvider or \
-                 EnvVarConfigProvider in the same package; Klamm loads no other class"
+                "set {PROVIDERS}.{provider}.class to {PACKAGE}FileConfigProvider, or to \
+                 DirectoryConfigProvider or EnvVarConfigProvider in the same package; Klamm supports \
+                 no other class"
             )),
         }
     }
 
     fn variable(&self, provider: &str, name: &str) -> Result<String, String> {
         if let Some(pattern) = self.setting(provider, "param.allowlist.pattern") {
-            let allowed = Regex::new(&format!("^(?:{pattern})$"))
-                .map_err(|_| "the provider's allowlist.pattern is not a regular expression".to_owned())?;
+            let allowed = Regex::new(&format!("^(?:{pattern})$")).map_err(|_| {
+                "the provider's allowlist.pattern is not a valid regular expression".to_owned()
+            })?;
             if !allowed.is_match(name) {
                 return Err(format!(
                     "the variable is not allowed; add it to {PROVIDERS}.{provider}.param.allowlist.pattern"
@@ -158,13 +167,13 @@ impl Providers<'_> {
                 "the file is not allowed; add its directory to {PROVIDERS}.{provider}.param.allowed.paths"
             ));
         }
-        let read_file = self.sources.read_file.ok_or("files cannot be read here")?;
+        let read_file = self.sources.read_file.ok_or("reading files is not supported in this context")?;
         let bytes = read_file(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         Ok(decode_text(&bytes))
     }
 }
 
-/// Without `.` and `..`.
+/// Resolves `.` and `..` in `path` without accessing the file system.
 fn normalized(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
@@ -208,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn files_directories_and_variables_are_read() {
+    fn placeholders_resolve_from_files_directories_and_variables() {
         let value = "<${f:/etc/klamm/a.properties:pw}|${d:/run/secrets:pw}|${e:MY_PW}|${x}|${>";
         assert_eq!(resolved("ssl.key.password", value).unwrap(), "<a:b|of a file |${e:MY_PW}!|${x}|${>");
         assert_eq!(resolved("klamm.cluster.far.sasl.password", "${env:A}").unwrap(), "${env:A}");
@@ -216,7 +225,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_secret_is_refused_unless_all_its_placeholders_resolve(
+        fn a_secret_is_rejected_unless_all_its_placeholders_resolve(
             value in r"(\$\{e:MY_PW\}|\$\{|[}:$é]|e:|f:|MY_PW){0,12}",
         ) {
             let resolves = |it: Placeholder<'_>| (it.provider, it.path, it.key) == ("e", "", "MY_PW");
@@ -227,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_restriction_is_an_error() {
+    fn a_misspelled_restriction_is_an_error() {
         assert!(
             resolved("config.providers.d.allowed.paths", "/run").unwrap_err().contains("param.allowed.paths")
         );
@@ -236,13 +245,13 @@ mod tests {
     #[test]
     fn a_placeholder_that_cannot_be_resolved_is_an_error() {
         for (value, expected) in [
-            ("${env:MY_PW}", "does not name"),
-            ("${other:a:b}", "loads no other class"),
+            ("${env:MY_PW}", "does not list"),
+            ("${other:a:b}", "supports no other class"),
             ("${e:MY_OTHER}", "is not set"),
             ("${e:NOT_MY_PW}", "allowlist.pattern"),
             ("${f:/etc/klamm/a.properties:user}", "has no key user"),
             ("${f:/etc/klamm/../shadow:root}", "allowed.paths"),
-            ("${f:/etc/klamm/a.properties}", "write ${f:PATH:KEY}"),
+            ("${f:/etc/klamm/a.properties}", "use ${f:PATH:KEY}"),
             ("${d:/run:secrets/pw}", "name of a file"),
             ("${d:/run/secrets:absent}", "cannot read /run/secrets/absent"),
         ] {

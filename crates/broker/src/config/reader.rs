@@ -1,10 +1,11 @@
-//! Typed values of keys that have been checked.
+//! Typed access to settings that have already been validated.
 //!
-//! What it deliberately does not do: check. A key that a table of ours gives no value of its type is a mistake in here.
+//! Nothing is validated here. If a key's definition gives it no value of the requested type, that is a bug in
+//! Klamm.
 
 use klamm_cluster::config::{ConfigLayers, ConfigValue};
 
-/// Reads typed values of keys that have been checked.
+/// Reads the typed values of validated settings.
 pub(super) struct Reader<'a> {
     pub(super) layers: &'a ConfigLayers,
 }
@@ -15,18 +16,18 @@ impl Reader<'_> {
     }
 
     pub(super) fn int(&self, key: &str) -> i32 {
-        i32::try_from(self.long(key)).expect("an INT was parsed within the bounds of one")
+        i32::try_from(self.long(key)).expect("INT values are range-checked when they are parsed")
     }
 
     pub(super) fn short(&self, key: &str) -> i16 {
-        i16::try_from(self.long(key)).expect("a SHORT was parsed within the bounds of one")
+        i16::try_from(self.long(key)).expect("SHORT values are range-checked when they are parsed")
     }
 
     pub(super) fn flag(&self, key: &str) -> bool {
         matches!(self.layers.value(key), Some(ConfigValue::Boolean(true)))
     }
 
-    /// `None` for null and for empty.
+    /// Returns `None` if the value is null or empty.
     pub(super) fn text(&self, key: &str) -> Option<String> {
         match self.layers.value(key) {
             Some(ConfigValue::String(text)) if !text.is_empty() => Some(text),

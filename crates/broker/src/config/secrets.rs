@@ -1,6 +1,6 @@
-//! What of a configuration stays out of a support bundle and out of messages. Pure.
+//! Keeps secrets in the configuration out of support bundles and messages. This module is pure.
 //!
-//! **Invariant:** a value is shown only if its key is known and of no secret type.
+//! **Invariant:** a value is shown only if its key is known and its type is not sensitive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +10,16 @@ use klamm_cluster::config::{
 use klamm_cluster::image::ConfigResourceType;
 use klamm_security::jaas;
 
-/// Anything shorter is in most lines by chance.
+/// The shortest secret that is searched for. Anything shorter would match most lines by chance.
 const SECRET_BYTES_MIN: usize = 4;
 
-/// Whether a broker's setting may hold a secret, and so must not be repeated.
+/// Returns true if a broker setting may contain a secret and must therefore not be displayed.
 #[must_use]
 pub fn is_secret(key: &str, value: &str) -> bool {
     broker_definition(key).is_none_or(|it| it.is_sensitive()) || embedded(value).next().is_some()
 }
 
-/// `message` without the secrets that are embedded in `value`, which it may quote.
+/// Redacts the secrets that are embedded in `value` from `message`, which may quote that value.
 pub(crate) fn without_embedded(message: &str, value: &str) -> String {
     let parts = embedded(value).map(str::trim).filter(|part| !part.is_empty());
     let spellings =
@@ -27,12 +27,13 @@ pub(crate) fn without_embedded(message: &str, value: &str) -> String {
     spellings.fold(message.to_owned(), |message, part| message.replace(&part, "[hidden]"))
 }
 
-/// Of an unknown key: a secret's next line is read as one where the backslash before it is missing.
+/// Returns true if a line with an unknown key may really be part of a secret. That happens when the backslash
+/// before a continuation line is missing.
 pub(crate) fn is_stray(key: &str, value: &str) -> bool {
     !key.contains('.') || value.trim_matches('=').is_empty()
 }
 
-/// `key=value`, as far as that may be told.
+/// Formats a setting as `key=value`, with anything that may be secret hidden.
 pub(crate) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
     let definition = match of {
         ConfigResourceType::Topic => topic_definitions().get(key),
@@ -49,18 +50,20 @@ pub(crate) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
     }
 }
 
-/// The texts of all secrets, and of their parts.
+/// The text of all known secrets and of their parts.
 #[derive(Default)]
 pub(crate) struct Secrets(BTreeSet<String>);
 
 impl Secrets {
+    /// Records any secrets in a setting.
     pub(crate) fn note(&mut self, key: &str, value: &str) {
         embedded(value).for_each(|part| self.add(part));
         if key.ends_with("jaas.config") {
             self.note_jaas(value, &BTreeMap::new());
         } else if broker_definition(key).map_or(is_named_secret(key), |it| it.is_sensitive()) {
             self.add(value);
-            // Lines of a key, tokens of headers, the password behind a user.
+            // Also record the parts: the lines of a key, the tokens in headers, the password after a user
+            // name.
             value
                 .split(['\n', ' ', ',', ':'])
                 .filter(|part| part.len() >= 12)
@@ -70,7 +73,7 @@ impl Secrets {
         }
     }
 
-    /// Of a `sasl.jaas.config` or a file.
+    /// Records the secrets in a `sasl.jaas.config` value or a JAAS file.
     pub(crate) fn note_jaas(&mut self, text: &str, java_properties: &BTreeMap<String, String>) {
         let sections = jaas::parse_file(text).unwrap_or_default().into_values().chain(jaas::parse(text));
         let options = sections.flatten().flat_map(|module| module.options);
@@ -85,7 +88,7 @@ impl Secrets {
 
     fn add(&mut self, text: &str) {
         if text.trim().len() >= SECRET_BYTES_MIN {
-            // Logs write texts in quotes.
+            // Also record the escaped form, because logs write strings in quotes.
             self.0.extend([text.trim().to_owned(), text.trim().replace('\\', "\\\\").replace('"', "\\\"")]);
         }
     }
@@ -99,12 +102,13 @@ fn is_named_secret(key: &str) -> bool {
             .any(|end| key.ends_with(end))
 }
 
-/// Secrets within a value that is not a secret by its key.
+/// Returns the secrets within a value whose own key is not sensitive.
 fn embedded(value: &str) -> impl Iterator<Item = &str> {
     in_url(value).chain(swallowed(value))
 }
 
-/// A backslash too many makes the next line part of a value: what is behind a secret's key there.
+/// Finds secrets that became part of `value` because a stray backslash joined the next line to it. Returns
+/// the text that follows each secret key.
 fn swallowed(value: &str) -> impl Iterator<Item = &str> {
     let splits =
         value.match_indices(['=', ':']).take(64).map(|(at, _)| (value[..at].trim_end(), &value[at + 1..]));
@@ -115,7 +119,7 @@ fn swallowed(value: &str) -> impl Iterator<Item = &str> {
     splits.filter(move |(key, _)| is_secret(key)).map(|(_, rest)| rest)
 }
 
-/// The password and the query of a URL.
+/// Returns the password and the query string of a URL.
 fn in_url(value: &str) -> impl Iterator<Item = &str> {
     let rest = value.split_once("://").map_or("", |(_, rest)| rest);
     let password = rest.rsplit_once('@').and_then(|(login, _)| login.splitn(2, ':').last());
@@ -127,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn o5_no_kind_of_secret_is_shown_and_each_is_found_in_a_line() {
+    fn every_kind_of_secret_is_hidden_and_detected_in_log_lines() {
         let secret = "c2VjcmV0IHRleHQ0";
         for (key, value) in [
             ("ssl.key.password", "$"),
@@ -140,7 +144,8 @@ mod tests {
             (secret, ""),
             ("ssl.keystore.location", "/a.p12 ssl.keystore.password = $"),
         ] {
-            let (value, mut secrets) = (value.replace('$', secret), Secrets::default());
+            let value = value.replace('$', secret);
+            let mut secrets = Secrets::default();
             secrets.note(key, &value);
             assert!(!shown(ConfigResourceType::Broker, key, &value).contains(secret), "{key}");
             assert!(secrets.are_in(&format!("WARN {secret}!")) && !secrets.are_in("User:ann"), "{key}");

@@ -1,6 +1,7 @@
-//! The places where an operator gives a value, and which of them wins: `--set`, environment, file.
+//! The sources of configuration values. In order of precedence, they are `--set`, the environment and the
+//! properties file.
 //!
-//! Knows keys only by name; whether one exists and what it may hold is judged in `load`.
+//! This module treats keys as plain names. `load` checks whether a key exists and whether its value is valid.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,22 +10,22 @@ use klamm_protocol::ids::Uuid;
 
 use klamm_protocol::properties::{MalformedEscape, parse_properties};
 
-/// Bitnami's image takes settings from variables that begin with this.
+/// The prefix of the environment variables from which Bitnami's image takes settings.
 const BITNAMI_PREFIX: &str = "KAFKA_CFG_";
 
-/// Where a value was given.
+/// Where a value was set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// In the file, at a line.
+    /// On a line of the properties file.
     File {
-        /// The file's name, as the operator gave it.
+        /// The file name, as the operator specified it.
         name: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
     /// In an environment variable.
     Environment(String),
-    /// By `--set`.
+    /// With `--set`.
     CommandLine,
 }
 
@@ -38,40 +39,41 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A value that somebody gave.
+/// An unparsed value and its origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Given {
-    /// As written.
+    /// The value as it was written.
     pub value: String,
-    /// Where.
+    /// Where the value was set.
     pub origin: Origin,
 }
 
-/// What the operator gave, unread.
+/// The operator's configuration sources, not yet parsed.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
     /// The configuration file's name and content.
     pub file: Option<(String, String)>,
-    /// The process's environment; `KAFKA_` variables are settings, and providers may name any other.
+    /// The process environment. `KAFKA_` variables are settings, and providers may refer to any other
+    /// variable.
     pub environment: Vec<(String, String)>,
     /// The arguments of `--set`, each `key=value`.
     pub set: Vec<String>,
-    /// For the files that configuration providers name.
+    /// Reads the files that configuration providers refer to.
     pub read_file: Option<FileReader>,
 }
 
 /// Reads a whole file.
 pub type FileReader = fn(&std::path::Path) -> std::io::Result<Vec<u8>>;
 
-/// Why sources cannot be read at all.
+/// The reason why a source cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// The file is no properties file.
+    /// The file is not a valid properties file.
     #[error("{name}: {error}")]
     File {
         /// The file's name.
         name: String,
-        /// What is wrong.
+        /// The syntax error.
         error: MalformedEscape,
     },
     /// An argument of `--set` has no `=`.
@@ -79,7 +81,7 @@ pub enum SourceError {
     Argument(String),
 }
 
-/// Whether this is an id as Kafka draws them for clusters.
+/// Returns true if `text` has the format of a Kafka cluster id.
 pub fn is_cluster_id(text: &str) -> bool {
     Uuid::parse(text).is_ok()
 }
@@ -104,8 +106,8 @@ impl Sources {
         properties
     }
 
-    /// The id by which Kafka's or Bitnami's container images format a directory. Others use `CLUSTER_ID` for things of their
-    /// own.
+    /// Returns the cluster id with which Kafka's or Bitnami's container images would format a directory. An
+    /// invalid id is only a warning, because other software uses `CLUSTER_ID` for its own purposes.
     pub(super) fn cluster_id(&self) -> Result<Option<String>, String> {
         let is_bitnamis = self.environment.iter().any(|(name, _)| name.starts_with(BITNAMI_PREFIX));
         let bitnamis = ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"].into_iter().filter(|_| is_bitnamis);
@@ -113,17 +115,18 @@ impl Sources {
             ["CLUSTER_ID"].into_iter().chain(bitnamis).find_map(|name| self.variable(name)).map(str::trim);
         match given.filter(|id| !id.is_empty()) {
             Some(id) if !is_cluster_id(id) => Err(format!(
-                "CLUSTER_ID: {id:?} is no cluster id, which has 22 characters as from kafka-storage.sh random-uuid; it has \
-                 no effect"
+                "CLUSTER_ID: {id:?} is not a valid cluster id and has no effect; a cluster id has 22 \
+                 characters, like the output of kafka-storage.sh random-uuid"
             )),
             id => Ok(id.map(str::to_owned)),
         }
     }
 
-    /// One value per key, and warnings about values that lose within one source.
+    /// Merges the sources into one value per key. Also returns a warning for each key that is set more than
+    /// once in the same source.
     ///
-    /// A stronger source also hides what a weaker one says about the key's twins in other units: `--set
-    /// log.retention.hours=1` is not overruled by `log.retention.ms` in the file.
+    /// A source with higher precedence also overrides the key's synonyms in other units. For example,
+    /// `--set log.retention.hours=1` wins over `log.retention.ms` in the file.
     pub fn merge(&self) -> Result<(BTreeMap<String, Given>, Vec<String>), SourceError> {
         let mut merged: BTreeMap<String, Given> = BTreeMap::new();
         let mut warnings = Vec::new();
@@ -133,7 +136,10 @@ impl Sources {
                 let key = with_lowercase_listener(key);
                 let origin = given.origin.clone();
                 if let Some(hidden) = own.insert(key.clone(), given) {
-                    warnings.push(format!("{origin}: {key} is given again; {} loses", hidden.origin));
+                    warnings.push(format!(
+                        "{origin}: {key} is set more than once; the value from {} is ignored",
+                        hidden.origin
+                    ));
                 }
             }
             for key in own.keys() {
@@ -164,7 +170,8 @@ impl Sources {
                 ));
             }
         }
-        // Of two variables for one key the later wins, which is Bitnami's unless that is empty.
+        // If two variables set the same key, the one that sorts last wins. That is Bitnami's, unless it is
+        // empty.
         found.sort_by_key(|(key, given)| {
             (key.clone(), !given.value.is_empty(), given.origin.to_string().starts_with(BITNAMI_PREFIX))
         });
@@ -178,7 +185,7 @@ impl Sources {
                 Ok((key.trim().to_owned(), given))
             }
             _ => {
-                // What follows the key may be a password.
+                // The rest of the argument may be a password, so it is left out of the error.
                 let key_end =
                     argument.find(|c: char| !c.is_alphanumeric() && c != '.').unwrap_or(argument.len());
                 Err(SourceError::Argument(argument[..key_end].to_owned()))
@@ -188,10 +195,12 @@ impl Sources {
     }
 }
 
-/// The key that an environment variable gives, as Kafka's container images map them: `_` is `.`, `__` is `_`, `___`
-/// is `-`. Bitnami's have `KAFKA_CFG_` in front, and keep the `_` in `SASL_SSL` and `SASL_PLAINTEXT`.
+/// Maps an environment variable to a key, as Kafka's container images do: `_` becomes `.`, `__` becomes `_`
+/// and `___` becomes `-`. Bitnami's variables start with `KAFKA_CFG_`, and keep the `_` in `SASL_SSL` and
+/// `SASL_PLAINTEXT`.
 pub fn key_of_variable(variable: &str) -> Option<String> {
-    /// Variables of Kafka's start scripts, images and of container platforms.
+    /// Variables that are used by Kafka's start scripts, its images or container platforms, and are not
+    /// settings.
     const NOT_KEYS: [&str; 19] = [
         "CLASSPATH",
         "CLUSTER_ID",
@@ -228,7 +237,8 @@ pub fn key_of_variable(variable: &str) -> Option<String> {
     })
 }
 
-/// Kafka ignores a listener's key that has the name in upper case, even one that demands certificates.
+/// Converts a per-listener key to lower case. Kafka ignores such a key if the listener name is in upper case,
+/// even a key that requires client certificates.
 fn with_lowercase_listener(key: String) -> String {
     if key.starts_with("listener.name.") { key.to_lowercase() } else { key }
 }
@@ -287,8 +297,8 @@ mod tests {
     }
 
     #[test]
-    fn the_stronger_source_wins_for_the_whole_family() {
-        let (merged, warnings) = sources().merge().expect("merges");
+    fn a_higher_precedence_source_also_overrides_synonyms() {
+        let (merged, warnings) = sources().merge().expect("the sources are valid");
         let shown: Vec<_> =
             merged.iter().map(|(key, given)| format!("{} {key}={}", given.origin, given.value)).collect();
         assert_eq!(
@@ -301,11 +311,15 @@ mod tests {
                 "KAFKA_NUM_PARTITIONS num.partitions=4",
             ]
         );
-        assert_eq!(warnings, ["server.properties:4: node.id is given again; server.properties:3 loses"]);
+        assert_eq!(
+            warnings,
+            ["server.properties:4: node.id is set more than once; the value from server.properties:3 is \
+             ignored"]
+        );
     }
 
     #[test]
-    fn a_listeners_key_counts_in_any_case() {
+    fn per_listener_keys_are_case_insensitive() {
         let sources = Sources {
             set: vec!["listener.name.SSL.ssl.client.auth=required".to_owned()],
             ..Sources::default()
@@ -314,13 +328,16 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_sources_are_named() {
+    fn errors_name_the_source_that_cannot_be_parsed() {
         let mut sources = sources();
         sources.set.push("novalue:secret".to_owned());
-        assert_eq!(sources.merge().expect_err("refused").to_string(), "--set novalue: expected key=value");
+        assert_eq!(
+            sources.merge().expect_err("the argument is invalid").to_string(),
+            "--set novalue: expected key=value"
+        );
         sources.file = Some(("a.properties".to_owned(), "\nx=\\uzzzz".to_owned()));
         assert_eq!(
-            sources.merge().expect_err("refused").to_string(),
+            sources.merge().expect_err("the file is invalid").to_string(),
             "a.properties: line 2: \\u must be followed by four hexadecimal digits"
         );
     }

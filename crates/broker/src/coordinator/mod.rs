@@ -1,11 +1,12 @@
-//! The coordinator host: every partition of an internal topic that this broker leads, with its machine.
+//! Hosts the coordinators. Each partition of an internal topic that this broker leads has a shard with one
+//! state machine.
 //!
-//! It knows partitions, commits, timers and loads; the machines ([`klamm_coordinator`]) know what the
-//! records mean: groups, transactions, share state. What it deliberately does not do: decode requests (the handlers
-//! do), replicate.
+//! The host handles partitions, commits, timers and loading. The state machines in [`klamm_coordinator`] know
+//! what the records mean for groups, transactions and share state. The host does not decode requests, which
+//! the handlers do, and it does not replicate.
 //!
-//! **Invariants:** one shard a partition; a group's shard is the one that its id hashes to, as in
-//! Kafka.
+//! **Invariants:** there is one shard per partition. As in Kafka, a group belongs to the shard that its id
+//! hashes to.
 
 mod commits;
 mod effects;
@@ -40,15 +41,16 @@ use klamm_host::Host;
 use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::{LocalReplica, TopicIndex};
 
-/// The topic of groups and their offsets.
+/// The topic that stores groups and their offsets.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// The topic of transactional ids and their transactions.
+/// The topic that stores transactional ids and their transactions.
 pub(crate) const TRANSACTION_STATE_TOPIC: &str = "__transaction_state";
-/// The topic of how far share groups are with their partitions.
+/// The topic that stores the progress of share groups in their partitions.
 pub(crate) const SHARE_STATE_TOPIC: &str = "__share_group_state";
 
-/// The key that names partitions, each as `TOPIC-INDEX`, whose coordinators load without what cannot be read.
+/// The setting that lists the partitions, as `TOPIC-INDEX`, whose coordinators skip unreadable records while
+/// loading.
 const SKIP_CORRUPT: &str = "klamm.coordinator.load.skip.corrupt";
 
 /// The group coordinator of this broker.
@@ -58,7 +60,8 @@ pub(crate) type TransactionCoordinators<H> = Coordinators<H, TransactionCoordina
 /// The share coordinator of this broker.
 pub(crate) type ShareCoordinators<H> = Coordinators<H, ShareCoordinator>;
 
-/// `transaction.partition.verification.enable`, as the log and who asks for it must read alike.
+/// Returns `transaction.partition.verification.enable`. The log and the code that requests verification must
+/// agree on it, so both use this function.
 pub(crate) fn are_transactions_verified(layers: &ConfigLayers) -> bool {
     layers.value("transaction.partition.verification.enable") != Some(ConfigValue::Boolean(false))
 }
@@ -71,7 +74,7 @@ pub(crate) struct BrokerCoordinators<H: Host> {
 }
 
 impl<H: Host> BrokerCoordinators<H> {
-    /// All follow to what was just published.
+    /// Applies newly published metadata to all coordinators.
     pub(crate) fn follow(&self, topics: &TopicIndex, layers: &ConfigLayers, delta: &Arc<MetadataDelta>) {
         self.groups.follow(topics, layers, delta);
         self.transactions.follow(topics, layers, delta);
@@ -85,7 +88,7 @@ impl<H: Host> BrokerCoordinators<H> {
         self.shares.time_out(now, timeout_ms);
     }
 
-    /// Lets everybody go who waits for a later answer.
+    /// Stops all coordinators and releases every request that waits for a deferred response.
     pub(crate) fn stop(&self) {
         self.groups.stop();
         self.transactions.stop();
@@ -93,17 +96,17 @@ impl<H: Host> BrokerCoordinators<H> {
     }
 }
 
-/// Why there is no answer.
+/// The reason why a coordinator cannot respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unavailable {
     /// Its partition is being loaded.
     #[error("the coordinator is loading")]
     Loading,
-    /// Its partition is not here, or what was decided could not be written.
-    #[error("the coordinator is not here")]
+    /// This broker does not lead the partition, or the records could not be written.
+    #[error("this broker is not the coordinator")]
     Lost,
-    /// What was decided is more than its partition takes in one batch; it has not happened.
-    #[error("what follows is too large for the coordinator's partition")]
+    /// The records do not fit into one batch of the partition. The change was not applied.
+    #[error("the records are too large for one batch of the coordinator's partition")]
     TooLarge,
     /// Too few replicas are in sync, or they did not replicate the records in time. The change may still take effect.
     #[error("the coordinator's records cannot be replicated")]
@@ -116,29 +119,29 @@ impl Unavailable {
             Self::Loading => ErrorCode::CoordinatorLoadInProgress,
             Self::Lost => ErrorCode::NotCoordinator,
             Self::NotReplicated => ErrorCode::CoordinatorNotAvailable,
-            // What Kafka's coordinator answers for a batch that its log does not take.
+            // Kafka's coordinator returns this error when its log rejects a batch.
             Self::TooLarge => ErrorCode::UnknownServerError,
         }
     }
 }
 
-/// What the shards of one kind share.
+/// The state that all shards of one kind of coordinator share.
 struct World<H: Host, C: Coordinator> {
     host: H,
-    /// Both clocks when it began.
+    /// The monotonic time and the wall-clock time at startup.
     started: (MonoMs, WallMs),
     image: Arc<ArcSwap<MetadataImage>>,
     settings: ArcSwap<C::Settings>,
     effects: Arc<Effects<C::Effect>>,
     codec: Codec,
     load_buffer_bytes: u32,
-    /// What the topic takes in one batch.
+    /// The largest batch that the topic accepts.
     batch_bytes_max: AtomicUsize,
-    /// Partitions that load without what cannot be read: [`SKIP_CORRUPT`].
+    /// The partitions that skip unreadable records while loading. See [`SKIP_CORRUPT`].
     skips_corrupt: ArcSwap<Vec<String>>,
 }
 
-/// The internal topic that a kind of machine keeps its records in.
+/// The internal topic in which one kind of state machine stores its records.
 pub(crate) struct InternalTopic {
     topic: &'static str,
     codec: Codec,
@@ -165,7 +168,7 @@ impl InternalTopic {
     }
 }
 
-/// Numbered as in a batch's attributes.
+/// Reads a codec setting. Codecs are numbered as in a batch's attributes.
 fn codec(layers: &ConfigLayers, name: &str) -> Codec {
     let codec = i16::try_from(layers.integer(name).unwrap_or(0)).map(Attributes);
     codec.ok().and_then(|numbered| numbered.compression().ok()).unwrap_or_default()
@@ -175,16 +178,16 @@ fn buffer(layers: &ConfigLayers, name: &str) -> u32 {
     u32::try_from(layers.integer(name).unwrap_or(0)).unwrap_or(u32::MAX)
 }
 
-/// `None` for a partition that is not led here.
+/// The shards by partition index, with `None` for a partition that this broker does not lead.
 type Shards<H, C> = Vec<Option<Arc<Shard<H, C>>>>;
 
 /// All shards of one internal topic.
 pub(crate) struct Coordinators<H: Host, C: Coordinator> {
     topic: &'static str,
     world: Arc<World<H, C>>,
-    /// By partition; written by who follows the metadata.
+    /// Indexed by partition. Only the task that applies metadata writes it.
     shards: ArcSwap<Shards<H, C>>,
-    /// What `shards` are for.
+    /// The partitions from which `shards` was built.
     partitions: ArcSwapOption<Vec<LocalReplica>>,
     stop: watch::Sender<bool>,
 }
@@ -224,8 +227,8 @@ where
         }
     }
 
-    /// Follows to what was just published: shards for new partitions, none for those that went,
-    /// and what changed for all.
+    /// Applies newly published metadata. Starts shards for new partitions, closes the shards of removed ones,
+    /// and passes the delta to all shards.
     fn follow(&self, topics: &TopicIndex, layers: &ConfigLayers, delta: &Arc<MetadataDelta>) {
         if !delta.configs_changed.is_empty() {
             self.world.settings.store(Arc::new(C::Settings::from(layers)));
@@ -273,47 +276,48 @@ where
         self.shards.store(Arc::new(shards));
     }
 
-    /// The answer of the coordinator of `key`, or the error that says why there is none.
+    /// Sends `request` to the coordinator of `key`. Returns its response, or the error code that explains why
+    /// there is none.
     pub(crate) async fn ask<A>(&self, key: &str, question: Question<C, A>) -> Result<A, ErrorCode> {
         let shard = self.of_key(key).ok_or(ErrorCode::NotCoordinator)?;
         shard.answer(question).await.map_err(Unavailable::error_code)
     }
 
-    /// The shard that `key` belongs to, if its partition is led here.
+    /// Returns the shard that `key` belongs to, if this broker leads its partition.
     pub(crate) fn of_key(&self, key: &str) -> Option<Arc<Shard<H, C>>> {
         self.of_partition(self.partition_of(key)?)
     }
 
-    /// The shard of a partition that is led here.
+    /// Returns the shard of `partition`, if this broker leads it.
     pub(crate) fn of_partition(&self, partition: PartitionIndex) -> Option<Arc<Shard<H, C>>> {
         self.shards.load().get(usize::try_from(partition.0).ok()?)?.clone()
     }
 
-    /// All shards.
+    /// Returns all shards.
     pub(crate) fn all(&self) -> Vec<Arc<Shard<H, C>>> {
         self.shards.load().iter().flatten().cloned().collect()
     }
 
-    /// The partition that `key` belongs to; `None` while there is no topic.
+    /// Returns the partition that `key` belongs to, or `None` if the topic does not exist yet.
     pub(crate) fn partition_of(&self, key: &str) -> Option<PartitionIndex> {
         let image = self.world.image.load();
         let count = i32::try_from(image.topic_by_name(self.topic)?.partitions.len()).ok()?;
         (count > 0).then(|| PartitionIndex(java_hash_not_negative(key) % count))
     }
 
-    /// Who leads the partition that `key` belongs to, as the metadata says.
+    /// Returns the leader of the partition that `key` belongs to, according to the metadata.
     pub(crate) fn leader_of(&self, key: &str) -> Option<NodeId> {
         let partition = self.partition_of(key)?;
         let image = self.world.image.load();
         Some(image.topic_by_name(self.topic)?.partitions.get(&partition)?.leader)
     }
 
-    /// What the machines want done.
+    /// Returns the queue of effects that the state machines have requested.
     pub(crate) fn effects(&self) -> &Effects<C::Effect> {
         &self.world.effects
     }
 
-    /// The configuration now.
+    /// Returns the current settings.
     pub(crate) fn settings(&self) -> Arc<C::Settings> {
         self.world.settings.load_full()
     }
@@ -339,7 +343,7 @@ fn batch_bytes_max(config: &TopicConfig) -> usize {
     usize::try_from(config.max_message_bytes.min(config.segment_bytes)).unwrap_or(0)
 }
 
-/// Java's `String.hashCode`, as `Utils.abs` makes it a number from 0 on.
+/// Java's `String.hashCode`, made non-negative in the same way as by Kafka's `Utils.abs`.
 fn java_hash_not_negative(text: &str) -> i32 {
     let hash =
         text.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
@@ -351,11 +355,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_hash_as_in_java() {
+    fn group_ids_hash_as_in_java() {
         assert_eq!(java_hash_not_negative(""), 0);
         assert_eq!(java_hash_not_negative("group"), 98_629_247);
         assert_eq!(java_hash_not_negative("my-consumer-group"), java_hash_not_negative("my-consumer-group"));
-        // Its hash is the smallest number there is.
+        // This string hashes to `i32::MIN`.
         assert_eq!(java_hash_not_negative("polygenelubricants"), 0);
     }
 }
