@@ -1,4 +1,5 @@
-//! A thousand members and ten thousand partitions: from nothing, and when one more member joins.
+//! Benchmarks the assignors with 1,000 members and 10,000 partitions, both from scratch and when one more
+//! member joins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -27,7 +28,7 @@ fn topics(wanted: impl Fn(u128) -> bool) -> Arc<BTreeSet<TopicId>> {
     Arc::new((0..TOPICS).filter(|topic| wanted(*topic)).map(|topic| TopicId(Uuid(topic))).collect())
 }
 
-/// The group once it has this assignment, and one more member that wants what its first member wants.
+/// Returns the group with this assignment, plus a new member with the same subscription as the first member.
 fn joined(mut group: GroupSpec, assigned: BTreeMap<Arc<str>, Assignment>) -> GroupSpec {
     for (id, assigned) in assigned {
         group.members.entry(id).or_default().assigned = assigned;
@@ -41,7 +42,7 @@ fn joined(mut group: GroupSpec, assigned: BTreeMap<Arc<str>, Assignment>) -> Gro
 fn assignors(c: &mut Criterion) {
     let all = topics(|_| true);
     let homogeneous = group(|_| all.clone());
-    // About a tenth of the topics each, scattered.
+    // Each member subscribes to about a tenth of the topics, scattered across all of them.
     let heterogeneous =
         group(|id| topics(|topic| (id * 2_654_435_761 + topic * (2 * id + 40_503)) % TOPICS < TOPICS / 10));
     for (name, assignor, group) in [
@@ -49,9 +50,11 @@ fn assignors(c: &mut Criterion) {
         ("uniform, equal subscriptions", Assignor::Uniform, &homogeneous),
         ("uniform, different subscriptions", Assignor::Uniform, &heterogeneous),
     ] {
-        c.bench_function(&format!("{name}: from nothing"), |b| b.iter(|| black_box(assignor.assign(group))));
+        c.bench_function(&format!("{name}: from scratch"), |b| b.iter(|| black_box(assignor.assign(group))));
         let joined = joined(group.clone(), assignor.assign(group));
-        c.bench_function(&format!("{name}: one joins"), |b| b.iter(|| black_box(assignor.assign(&joined))));
+        c.bench_function(&format!("{name}: one member joins"), |b| {
+            b.iter(|| black_box(assignor.assign(&joined)))
+        });
     }
 }
 

@@ -1,4 +1,5 @@
-//! What a heartbeat costs the machine: 10,000 groups of 5 members, all in one partition.
+//! Benchmarks heartbeats in the group coordinator's state machine, with 10,000 groups of 5 members in one
+//! partition.
 
 use std::hint::black_box;
 
@@ -21,10 +22,10 @@ use klamm_protocol::wire::{WireStr, encode_versioned};
 const GROUPS: u64 = 10_000;
 const MEMBERS: u64 = 5;
 const HEARTBEAT_INTERVAL_MS: u64 = 3000;
-/// As long as the random ids of clients.
+/// The same length as the random ids of real clients.
 const MEMBER_ID: &str = "consumer-5a0b2f64-6a0e-4f0e-8d6b-0d8d0f6f1c0";
 
-/// A machine with nothing around it.
+/// The coordinator's state machine, without its runtime.
 struct Bench {
     machine: GroupCoordinator,
     image: MetadataImage,
@@ -69,10 +70,10 @@ impl Bench {
         self.out.timers.clear();
     }
 
-    /// The one answer that comes at once.
+    /// Runs a command that is replied to immediately, and returns the reply.
     fn ask(&mut self, command: GroupCommand) -> GroupReply {
         self.turn(|machine, cx, out| machine.decide(cx, ReplyKey(1), command, out));
-        let (_, reply) = self.out.replies.pop().expect("answered at once");
+        let (_, reply) = self.out.replies.pop().expect("an immediate reply");
         reply
     }
 }
@@ -85,7 +86,7 @@ fn member_id(member: u64) -> WireStr {
     WireStr::from(format!("{MEMBER_ID}{member}"))
 }
 
-/// The groups as a partition's log has them.
+/// Loads classic groups from records, as if from a partition's log.
 fn classic_groups() -> Bench {
     let subscription =
         ConsumerProtocolSubscription { topics: vec![WireStr::from_static("a-topic")], ..Default::default() };
@@ -116,7 +117,7 @@ fn classic_groups() -> Bench {
     bench
 }
 
-/// Members that have joined one after the other, and heard of the last epoch.
+/// Creates consumer groups whose members have joined one after another and have received the final epoch.
 fn consumer_groups() -> (Bench, Vec<ConsumerGroupHeartbeatRequest>) {
     let mut bench = Bench::new();
     let mut heartbeats = Vec::new();
@@ -132,12 +133,12 @@ fn consumer_groups() -> (Bench, Vec<ConsumerGroupHeartbeatRequest>) {
             });
         }
     }
-    // The second time with the epoch of the whole group.
+    // The second round gives every member the group's final epoch.
     for _ in 0..2 {
         for request in &mut heartbeats {
             let command = consumer_heartbeat(request);
             let GroupReply::ConsumerGroupHeartbeat(reply) = bench.ask(command) else {
-                panic!("another answer")
+                panic!("unexpected reply to ConsumerGroupHeartbeat")
             };
             assert_eq!(reply.error_code, 0);
             *request = ConsumerGroupHeartbeatRequest {

@@ -1,4 +1,4 @@
-//! The two hot paths: appending a group, and finding the place of a tail read.
+//! Benchmarks the log's two hot paths: appending a group of batches, and locating a read at the tail.
 
 use std::hint::black_box;
 use std::path::Path;
@@ -37,18 +37,19 @@ fn one_kib() -> ValidatedBatch {
     trusted_batch(builder.build()).expect("a batch")
 }
 
-/// Keeps the file small: segments behind the active one go.
+/// Appends the batches and raises the high watermark to the log end offset.
 fn append(log: &mut Log, batches: &[ValidatedBatch]) {
     let plan = log.plan(&CONTEXT, batches);
     black_box(log.write(plan));
     log.view().raise_high_watermark_to_end();
 }
 
+/// Deletes the segments before the active one, to keep the log small.
 fn trim(log: &mut Log) {
     let end = log.view().limits().end.offset;
-    let removal = log.advance_log_start(end).expect("the watermark is the end");
-    removal.mark(true).expect("renames");
-    removal.unlink().expect("unlinks");
+    let removal = log.advance_log_start(end).expect("the high watermark is at the log end");
+    removal.mark(true).expect("rename the segment files");
+    removal.unlink().expect("delete the segment files");
 }
 
 fn benches(c: &mut Criterion) {

@@ -1,5 +1,5 @@
-//! The three messages that set the pace: a produce request in, a fetch response out, and the
-//! metadata of a large cluster both ways.
+//! Benchmarks the three messages that matter most for performance: decoding a produce request, encoding a
+//! fetch response, and encoding and decoding the metadata of a large cluster.
 
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
@@ -71,7 +71,9 @@ fn metadata(c: &mut Criterion) {
         b.iter(|| black_box(encode_response(&response, ApiKey::Metadata, 12, 1).expect("a valid response")));
     });
     let parts = encode_response(&response, ApiKey::Metadata, 12, 1).expect("a valid response");
-    let [Part::Bytes(frame)] = &parts[..] else { unreachable!("no records, one part") };
+    let [Part::Bytes(frame)] = &parts[..] else {
+        unreachable!("a response without records has only one part")
+    };
     assert_eq!(frame.len(), encode_data(&response, 12).expect("a valid response").len() + 9);
     c.bench_function("decode Metadata v12 of 10,000 partitions", |b| {
         b.iter(|| decode_response::<MetadataResponse>(frame.slice(4..), ApiKey::Metadata, 12));

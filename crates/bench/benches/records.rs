@@ -1,4 +1,4 @@
-//! What validating a produced batch and iterating over it costs, per batch of about 64 KiB.
+//! Benchmarks validating a produced batch and iterating over its records, for batches of about 64 KiB.
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
@@ -11,7 +11,8 @@ use std::hint::black_box;
 
 const NOW_MS: i64 = 1_700_000_000_000;
 
-/// Records of `record_bytes`, of words that compress to about a third.
+/// Builds a batch of records of `record_bytes` each, filled with words that compress to about a third of
+/// their size.
 fn batch(codec: Codec, record_bytes: usize) -> (Bytes, u64) {
     let mut state = 1u32;
     let mut builder = BatchBuilder::new().codec(codec);
@@ -48,7 +49,8 @@ fn validate(c: &mut Criterion) {
     for record_bytes in [100, 1024] {
         for codec in Codec::ALL {
             let (bytes, count) = batch(codec, record_bytes);
-            let (rules, mut scratch) = (rules(), Scratch::new());
+            let rules = rules();
+            let mut scratch = Scratch::new();
             group.throughput(Throughput::Elements(count));
             group.bench_function(BenchmarkId::new(codec.name(), record_bytes), |b| {
                 b.iter(|| validate_produce(black_box(&bytes), &rules, &mut scratch).unwrap());
@@ -59,7 +61,8 @@ fn validate(c: &mut Criterion) {
     let mut single = BatchBuilder::new();
     single.push(NOW_MS, Some(b"key"), Some(&[7; 80]), &[]);
     let single = single.build();
-    let (rules, mut scratch) = (rules(), Scratch::new());
+    let rules = rules();
+    let mut scratch = Scratch::new();
     group.throughput(Throughput::Elements(1));
     group.bench_function("none/one record", |b| {
         b.iter(|| validate_produce(black_box(&single), &rules, &mut scratch).unwrap());

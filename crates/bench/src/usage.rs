@@ -1,11 +1,11 @@
-//! What a broker's process uses, by `/proc`.
+//! Reads a broker process's resource usage from `/proc`.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-/// What a moment costs is the difference of two.
+/// A process's CPU time at one instant. The cost of a period is the difference between two samples.
 pub struct Sample {
     pid: u32,
     cpu: Duration,
@@ -13,26 +13,29 @@ pub struct Sample {
 }
 
 impl Sample {
+    /// Samples the process now.
+    ///
     /// # Errors
-    /// When there is no such process.
+    /// Fails if the process does not exist.
     pub fn now(pid: u32) -> Result<Self> {
         Ok(Self { pid, cpu: cpu_time(pid)?, at: Instant::now() })
     }
 
-    /// CPU and wall time since then.
+    /// Returns the CPU time and wall time since this sample was taken.
     ///
     /// # Errors
-    /// When the process has ended.
+    /// Fails if the process has exited.
     pub fn elapsed(&self) -> Result<(Duration, Duration)> {
         Ok((cpu_time(self.pid)? - self.cpu, self.at.elapsed()))
     }
 }
 
-/// User and system time of all threads, also of those that ended.
+/// The user and system time of all threads, including those that have exited.
 fn cpu_time(pid: u32) -> Result<Duration> {
     let path = format!("/proc/{pid}/stat");
     let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-    // The name before it may have spaces; fields 14 and 15 of proc(5) follow 11 fields behind it.
+    // The process name may contain spaces, so parsing starts after it. Fields 14 and 15 of proc(5) come 11
+    // fields later.
     let (_, fields) = text.rsplit_once(')').context("no name in /proc/PID/stat")?;
     let ticks =
         fields.split_ascii_whitespace().skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
@@ -40,10 +43,10 @@ fn cpu_time(pid: u32) -> Result<Duration> {
         / u32::try_from(rustix::param::clock_ticks_per_second())?)
 }
 
-/// Resident memory.
+/// Returns the process's resident memory in MiB.
 ///
 /// # Errors
-/// When there is no such process.
+/// Fails if the process does not exist.
 pub fn resident_mib(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/status");
     let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
@@ -52,10 +55,11 @@ pub fn resident_mib(pid: u32) -> Result<u64> {
     Ok(kib / 1024)
 }
 
-/// Bytes that the process had a device read for it (`read_bytes` in `/proc/PID/io`): what came from memory is not in it.
+/// Returns the bytes that the process has read from storage devices (`read_bytes` in `/proc/PID/io`). Reads
+/// from the page cache are not included.
 ///
 /// # Errors
-/// When there is no such process, or it is another user's.
+/// Fails if the process does not exist or belongs to another user.
 pub fn device_read_bytes(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/io");
     let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;

@@ -1,6 +1,7 @@
-//! Load for share groups, against any broker; `experiments/queues.sh` runs it in turn with two.
+//! A load generator for the share groups of any broker. `experiments/queues.sh` runs it against two brokers
+//! in turn.
 //!
-//! Each run has a group of its own. What it deliberately does not do: judge, or measure the broker's process.
+//! Each run uses a new group. The program does not judge the results or measure the broker's process.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use klamm_client::{Acknowledge, Admin, Producer, Record, ShareConsumer, ShareCon
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-/// Load for share groups.
+/// Generate load on a broker's share groups.
 #[derive(Parser)]
 struct Arguments {
-    /// The broker.
+    /// The broker's address.
     bootstrap: String,
-    /// It must exist.
+    /// The topic, which must exist.
     topic: String,
     #[command(subcommand)]
     workload: Workload,
@@ -27,13 +28,16 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Workload {
-    /// Works off so many records that are there, 500 a poll. Prints records a second, from the first on.
+    /// Consume this many existing records, 500 per poll. Prints records per second, measured from the first
+    /// record.
     Throughput { consumers: usize, records: usize },
-    /// Writes 200 records a second for waiting consumers that take one at a time. Prints p50 and p99 in microseconds.
+    /// Produce 200 records per second to waiting consumers that take one at a time. Prints p50 and p99 in
+    /// microseconds.
     Latency { consumers: usize, records: usize },
-    /// Prints the milliseconds from a new group's first poll to its first record.
+    /// Print the milliseconds from a new group's first poll to its first record.
     First,
-    /// Acquires so many records and accepts every second one; runs a shell command before that, and while it has the others.
+    /// Acquire this many records and accept every second one. Runs a shell command before that, and again
+    /// while holding the rest.
     Hold { records: usize, command: String },
 }
 
@@ -57,7 +61,8 @@ async fn main() -> Result<()> {
         Workload::Throughput { consumers, records } => queue.throughput(consumers, records).await,
         Workload::Latency { consumers, records } => queue.latency(consumers, records).await,
         Workload::First => {
-            let (mut consumer, began) = (queue.member().connect().await?, Instant::now());
+            let mut consumer = queue.member().connect().await?;
+            let began = Instant::now();
             consumer.poll().await?;
             println!("{:.1}", began.elapsed().as_secs_f64() * 1e3);
             Ok(consumer.close().await?)
@@ -76,7 +81,7 @@ impl Queue {
         member.set("share.acquire.mode", "record_limit").set("max.poll.records", records_max)
     }
 
-    /// All have their partitions when it returns, so that joining is not measured.
+    /// Connects `count` consumers and waits until all have their partitions, so that joining is not measured.
     async fn join(
         &self,
         builder: impl Fn() -> ShareConsumerBuilder,
@@ -85,7 +90,7 @@ impl Queue {
         let mut all = Vec::new();
         for _ in 0..count {
             let mut consumer = builder().connect().await?;
-            // A poll that is given up at once joins, and acquires nothing.
+            // A poll that is cancelled immediately joins the group without acquiring records.
             let _ = timeout(Duration::ZERO, consumer.poll()).await;
             all.push(consumer);
         }
@@ -97,8 +102,10 @@ impl Queue {
     }
 
     async fn throughput(&self, count: usize, records: usize) -> Result<()> {
-        let (taken, mut tasks) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
-        let (consumers, began) = (self.join(|| self.member(), count).await?, Instant::now());
+        let taken = Arc::new(AtomicUsize::new(0));
+        let mut tasks = JoinSet::new();
+        let consumers = self.join(|| self.member(), count).await?;
+        let began = Instant::now();
         for mut consumer in consumers {
             let taken = taken.clone();
             tasks.spawn(async move {
@@ -108,13 +115,14 @@ impl Queue {
                 anyhow::Ok(())
             });
         }
-        tasks.join_next().await.expect("there is one")??;
+        tasks.join_next().await.expect("there is at least one consumer")??;
         println!("{:.0}", records as f64 / began.elapsed().as_secs_f64());
         Ok(())
     }
 
     async fn latency(&self, count: usize, records: usize) -> Result<()> {
-        let (origin, (tell, told)) = (Instant::now(), std::sync::mpsc::channel());
+        let origin = Instant::now();
+        let (tell, told) = std::sync::mpsc::channel();
         for mut consumer in self.join(|| self.explicit_member(1), count).await? {
             let tell = tell.clone();
             tokio::spawn(async move {
@@ -128,8 +136,9 @@ impl Queue {
             });
         }
         let producer = Producer::builder(&self.bootstrap).set("linger.ms", 0).connect().await?;
-        let (mut pace, mut micros) = (interval(Duration::from_millis(5)), Vec::new());
-        // The first second is for sessions to open.
+        let mut pace = interval(Duration::from_millis(5));
+        let mut micros = Vec::new();
+        // The first second is discarded, because the sessions are still opening.
         while micros.len() < records + 200 {
             pace.tick().await;
             let record =
@@ -145,11 +154,15 @@ impl Queue {
 
     async fn hold(&self, records: usize, command: &str) -> Result<()> {
         let run = || {
-            ensure!(Command::new("sh").args(["-c", command]).status()?.success(), "{command} has failed");
+            ensure!(
+                Command::new("sh").args(["-c", command]).status()?.success(),
+                "the command failed: {command}"
+            );
             Ok(())
         };
         run()?;
-        let (mut consumer, mut taken) = (self.explicit_member(100_000).connect().await?, 0);
+        let mut consumer = self.explicit_member(100_000).connect().await?;
+        let mut taken = 0;
         while taken < records
             && let Some(more) = consumer.poll().await?
         {

@@ -1,4 +1,4 @@
-//! Producers at a fixed rate, against several brokers in turn, and nothing else.
+//! The `steady` workload: producers at a fixed rate and no other load, against several brokers in turn.
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -13,18 +13,18 @@ use super::topics;
 use super::wire::{Connection, Partition};
 
 const TOPIC: &str = "steady";
-/// Connections, and what the broker does for the first time.
+/// The warm-up, which excludes connection setup and the broker's first-time work.
 const SETTLE: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub struct Options {
-    /// The brokers' addresses; the first is what the others are compared with.
+    /// The brokers' addresses. The others are compared with the first.
     #[arg(value_name = "IP:PORT", required = true)]
     brokers: Vec<SocketAddr>,
-    /// How often each has its turn.
+    /// The number of times that each broker is measured.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
-    /// What is measured of each turn.
+    /// How long each round measures a broker.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
     #[command(flatten)]
@@ -57,9 +57,10 @@ pub fn run(options: &Options) -> Result<()> {
                 values.sort_unstable();
                 values
             };
-            let (values, first) = (sorted(rounds), sorted(&taken[0]));
+            let values = sorted(rounds);
+            let first = sorted(&taken[0]);
             let ratio = phases::at(&values, 0.5) as f64 / phases::at(&first, 0.5) as f64;
-            println!("  {name:<6} {} us, {ratio:.2} of the first", phases::told(&values));
+            println!("  {name:<6} {} us, {ratio:.2} times the first broker", phases::told(&values));
         }
     }
     Ok(())
@@ -98,7 +99,7 @@ fn turn(options: &Options, address: SocketAddr) -> Result<[u128; 3]> {
     Ok([0.5, 0.99, 0.999].map(|share| phases::at(&taken, share)))
 }
 
-/// A topic that exists keeps its number of partitions.
+/// The topic name includes the partition count, because an existing topic keeps its number of partitions.
 fn topic(options: &Options) -> String {
     format!("{TOPIC}-{}", options.load.producers)
 }

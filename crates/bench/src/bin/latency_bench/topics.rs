@@ -1,4 +1,5 @@
-//! The topics: a large old one, and a small one for each producer; and how the old one leaves memory.
+//! Creates and fills the topics, a large old one and a small one for the producers, and evicts the old one
+//! from the page cache.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,14 +15,14 @@ use klamm_protocol::wire::WireStr;
 
 use super::wire::{CREATE_TOPICS_VERSION, Connection, Partition, expect_success};
 
-/// What is read from the old topic at once is many batches of a middle size.
+/// The old topic consists of medium-sized batches, so that one fetch returns many of them.
 const RECORDS_PER_BATCH: i64 = 64;
 const RECORD_BYTES: usize = 1024;
-/// So that all but the last are closed.
+/// Small enough that the old topic has many segments, all but the last of which are closed.
 const SEGMENT_BYTES: &str = "268435456";
 const RETRY: Duration = Duration::from_millis(50);
 
-/// Creates `name` unless it is there; returns once every partition has a leader.
+/// Creates `name` unless it exists, and returns once every partition has a leader.
 pub fn create(connection: &mut Connection, name: &str, partition_count: i32) -> Result<()> {
     let config = |name: &str, value: &str| CreatableTopicConfig {
         name: WireStr::from(name.to_owned()),
@@ -49,7 +50,7 @@ pub fn create(connection: &mut Connection, name: &str, partition_count: i32) -> 
     Ok(())
 }
 
-/// A batch of records that no device makes smaller.
+/// Builds a batch of random records, which a storage device cannot compress.
 pub fn batch(record_count: i64, record_bytes: usize) -> Bytes {
     let mut random = Draw::new(1);
     let mut value = vec![0; record_bytes];
@@ -61,7 +62,7 @@ pub fn batch(record_count: i64, record_bytes: usize) -> Bytes {
     builder.build()
 }
 
-/// Fills the old topic up to `bytes`; returns its end offset.
+/// Fills the old topic up to `bytes`, and returns its end offset.
 pub fn fill(connection: &mut Connection, old: &Partition, bytes: u64) -> Result<i64> {
     const IN_FLIGHT: usize = 16;
     let end = connection.end_offset(old)?.context("the old topic has no leader")?;
@@ -108,7 +109,8 @@ impl OldSegments {
         self.0.iter().filter(|path| path.extension().is_some_and(|kind| kind == "log"))
     }
 
-    /// Takes them out of the page cache, indexes too: what is dirty is written first, or it would stay.
+    /// Evicts the segments and their indexes from the page cache. Dirty pages are flushed first, because they
+    /// would otherwise stay cached.
     pub fn evict(&self) -> Result<()> {
         for path in &self.0 {
             let file = File::open(path).with_context(|| format!("open {}", path.display()))?;

@@ -1,4 +1,4 @@
-//! One blocking connection, and the three requests that are sent over it.
+//! A blocking connection, and the Produce, Fetch and ListOffsets requests that are sent over it.
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -15,30 +15,30 @@ use klamm_protocol::wire::{Records, Request, WireStr, decode_response, encode_re
 
 use super::arrival;
 
-/// The newest versions that name topics.
+/// These are the latest versions that identify topics by name.
 pub const PRODUCE_VERSION: i16 = 12;
 const FETCH_VERSION: i16 = 12;
 pub const LIST_OFFSETS_VERSION: i16 = 7;
 pub const CREATE_TOPICS_VERSION: i16 = 7;
 const LATEST: i64 = -1;
-/// As consumers have it by default.
+/// The default of real consumers.
 const MAX_WAIT_MS: i32 = 500;
 const TIMEOUT_MS: i32 = 30_000;
-/// Read at once. A system call that copies a megabyte keeps the hot clients from their core meanwhile, and what is
-/// measured is the broker.
+/// The size of one socket read. A system call that copies a megabyte would keep the hot clients off their
+/// core, which would distort the measurement of the broker.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Requests are answered in the order they were sent.
+/// A connection on which responses arrive in the order of their requests.
 pub struct Connection {
     stream: TcpStream,
-    /// When the last answer was here.
+    /// When the last response arrived.
     answered_at: SystemTime,
     input: BytesMut,
     sent: i32,
     answered: i32,
 }
 
-/// A partition by name.
+/// A partition, identified by topic name and index.
 #[derive(Clone)]
 pub struct Partition {
     pub topic: String,
@@ -58,7 +58,7 @@ impl Connection {
         self.receive::<R>(version)
     }
 
-    /// When the kernel had the last answer.
+    /// When the kernel received the last response.
     pub fn answered_at(&self) -> SystemTime {
         self.answered_at
     }
@@ -72,21 +72,21 @@ impl Connection {
     fn receive<R: Request>(&mut self, version: i16) -> Result<R::Response> {
         let mut length = [0; 4];
         arrival::read_exact(&self.stream, &mut length)
-            .with_context(|| format!("the answer to {}", R::NAME))?;
+            .with_context(|| format!("read the response to {}", R::NAME))?;
         self.input.resize(usize::try_from(i32::from_be_bytes(length))?, 0);
         for piece in self.input.chunks_mut(PIECE_BYTES) {
             self.answered_at = arrival::read_exact(&self.stream, piece)
-                .with_context(|| format!("the answer to {}", R::NAME))?;
+                .with_context(|| format!("read the response to {}", R::NAME))?;
         }
         let (correlation_id, response) = decode_response(self.input.split().freeze(), R::API_KEY, version)?;
         if correlation_id != self.answered {
-            bail!("an answer to request {correlation_id}, not to {}", self.answered);
+            bail!("received a response to request {correlation_id} instead of {}", self.answered);
         }
         self.answered += 1;
         Ok(response)
     }
 
-    /// Sends a batch; [`Connection::finish_produce`] takes the answer.
+    /// Sends a batch. [`Connection::finish_produce`] receives the response.
     pub fn begin_produce(&mut self, to: &Partition, acks: i16, batch: Bytes) -> Result<()> {
         let partition = PartitionProduceData {
             index: to.index,
@@ -103,17 +103,17 @@ impl Connection {
         self.send(PRODUCE_VERSION, &request)
     }
 
-    /// The base offset of the earliest batch without an answer.
+    /// Receives the response for the oldest outstanding batch, and returns its base offset.
     pub fn finish_produce(&mut self) -> Result<i64> {
         let answer = self.receive::<ProduceRequest>(PRODUCE_VERSION)?;
         let partition = answer.responses.iter().flat_map(|topic| &topic.partition_responses).next();
-        let partition = partition.context("no partition in the answer to Produce")?;
+        let partition = partition.context("the Produce response has no partition")?;
         expect_success("produce", partition.error_code)?;
         Ok(partition.base_offset)
     }
 
-    /// Waits for records at `offset`: how many bytes came, each whole batch's base offset is
-    /// given to `seen`, and the offset behind the last one.
+    /// Waits for records at `offset`, and passes the base offset of each complete batch to `on_batch`.
+    /// Returns the number of bytes received and the offset after the last batch.
     pub fn fetch(
         &mut self,
         from: &Partition,
@@ -151,7 +151,7 @@ impl Connection {
             expect_success("fetch", partition.error_code)?;
             let Some(Records::Inline(records)) = &partition.records else { continue };
             bytes += records.len();
-            // Kafka cuts the last batch where the limit lies.
+            // Kafka truncates the last batch at the size limit.
             for batch in scan_batches(records).map_while(Result::ok) {
                 if let Scanned::Batch(batch) = batch {
                     seen(batch.header.base_offset.0);
@@ -162,7 +162,7 @@ impl Connection {
         Ok((bytes, next))
     }
 
-    /// `None` while the partition has no leader yet.
+    /// Returns the partition's end offset, or `None` while it has no leader.
     pub fn end_offset(&mut self, of: &Partition) -> Result<Option<i64>> {
         let partition =
             ListOffsetsPartition { partition_index: of.index, current_leader_epoch: -1, timestamp: LATEST };
@@ -170,12 +170,12 @@ impl Connection {
         let request = ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
         let answer = self.call(LIST_OFFSETS_VERSION, &request)?;
         let found = answer.topics.iter().flat_map(|topic| &topic.partitions).next();
-        let found = found.context("no partition in the answer to ListOffsets")?;
+        let found = found.context("the ListOffsets response has no partition")?;
         Ok((found.error_code == ErrorCode::None.code()).then_some(found.offset))
     }
 }
 
-/// An error but for NONE.
+/// Returns an error unless `code` is `NONE`.
 pub fn expect_success(what: &str, code: i16) -> Result<()> {
     match ErrorCode::from_code(code) {
         Some(ErrorCode::None) => Ok(()),
