@@ -1,6 +1,6 @@
-//! Bytes on a socket, for tests of what no well-behaved client sends.
+//! Raw socket I/O, for testing input that no well-behaved client sends.
 //!
-//! Broken frames are built by hand here: a broken message must not depend on an encoder that refuses to make one.
+//! Malformed frames are built by hand here, because a real encoder would refuse to produce them.
 
 use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
@@ -9,24 +9,24 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// How long a broker may take to answer or close.
+/// How long a broker may take to respond or to close the connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What came of it.
+/// The broker's reaction to a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// A whole response frame, without its length.
+    /// A complete response frame, without its length prefix.
     Frame(Vec<u8>),
     /// The broker closed the connection.
     Closed,
-    /// Neither, within the time allowed.
+    /// The broker neither responded nor closed the connection in time.
     Silence,
 }
 
-/// Connects, with time limits on both directions.
+/// Opens a connection with read and write timeouts.
 ///
 /// # Panics
-/// When the broker does not accept.
+/// Panics if the connection fails.
 pub fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT).expect("connect");
     stream.set_read_timeout(Some(ANSWER_TIMEOUT)).expect("a read timeout");
@@ -35,28 +35,29 @@ pub fn connect(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// A well-formed request and its answer; `None` if the connection ends instead.
+/// Sends a well-formed request and returns its response, or `None` if the broker closes the connection.
 ///
 /// # Panics
-/// When the version cannot carry the request, or the answer is malformed or does not come.
+/// Panics if the request cannot be encoded in `version`, or if the response is malformed or does not arrive
+/// in time.
 pub fn ask<R: Request>(stream: &mut TcpStream, request: &R, version: i16) -> Option<R::Response> {
     stream.set_read_timeout(Some(crate::wait::DEADLINE)).expect("a read timeout");
     write(stream, &encode_request(request, version, 1, None).expect(R::NAME));
     let frame = match read(stream) {
         Answer::Frame(frame) => frame,
         Answer::Closed => return None,
-        Answer::Silence => panic!("no answer to {}", R::NAME),
+        Answer::Silence => panic!("no response to {}", R::NAME),
     };
     Some(decode_response(frame.into(), R::API_KEY, version).expect(R::NAME).1)
 }
 
-/// Connects and logs in by PLAIN.
+/// Connects and authenticates with SASL/PLAIN.
 ///
 /// # Errors
-/// The answer that refuses.
+/// Returns the SaslAuthenticate response if authentication fails.
 ///
 /// # Panics
-/// When there is none.
+/// Panics if the broker does not respond.
 pub fn log_in(
     address: SocketAddr,
     user: &str,
@@ -65,16 +66,16 @@ pub fn log_in(
     let mut stream = connect(address);
     ask(&mut stream, &SaslHandshakeRequest { mechanism: "PLAIN".into() }, 1);
     let request = SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0{password}").into() };
-    let answer = ask(&mut stream, &request, 2).expect("an answer to a login");
+    let answer = ask(&mut stream, &request, 2).expect("a SaslAuthenticate response");
     if answer.error_code == 0 { Ok(stream) } else { Err(answer) }
 }
 
-/// Writes all; a broker that closes in the middle is no failure.
+/// Writes all of `bytes`. Errors are ignored, because the broker may close the connection partway through.
 pub fn write(stream: &mut TcpStream, bytes: &[u8]) {
     stream.write_all(bytes).ok();
 }
 
-/// Reads one frame or the end.
+/// Reads one frame, or reports that the connection closed or timed out.
 pub fn read(stream: &mut TcpStream) -> Answer {
     let mut length = [0; 4];
     if let Err(answer) = fill(stream, &mut length) {
@@ -88,81 +89,81 @@ pub fn read(stream: &mut TcpStream) -> Answer {
     }
 }
 
-/// One connection, these bytes, and what comes back.
+/// Sends `bytes` on a new connection and returns the broker's reaction.
 ///
 /// # Panics
-/// When the broker does not accept.
+/// Panics if the connection fails.
 pub fn exchange(address: SocketAddr, bytes: &[u8]) -> Answer {
     let mut stream = connect(address);
     write(&mut stream, bytes);
     read(&mut stream)
 }
 
-/// A frame: length, header of version 1 with the client id `raw`, body.
+/// Builds a request frame: the length, a version 1 header with the client ID `raw`, and the body.
 ///
 /// # Panics
-/// When it passes 2 GiB.
+/// Panics if the frame exceeds 2 GiB.
 pub fn request(api_key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
     let mut frame = Bytes::default();
     frame.i16(api_key).i16(version).i32(correlation_id).i16(3).raw(b"raw").raw(body);
     framed(&frame.0)
 }
 
-/// As [`request`] with the tagged fields that a header of version 2 ends with.
+/// Like [`request`], but with a version 2 header, which ends with empty tagged fields.
 ///
 /// # Panics
-/// When it passes 2 GiB.
+/// Panics if the frame exceeds 2 GiB.
 pub fn flexible_request(api_key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
     let mut with_tags = vec![0];
     with_tags.extend_from_slice(body);
     request(api_key, version, correlation_id, &with_tags)
 }
 
-/// Puts the length in front.
+/// Prepends the length prefix to `content`.
 ///
 /// # Panics
-/// When it passes 2 GiB.
+/// Panics if `content` exceeds 2 GiB.
 pub fn framed(content: &[u8]) -> Vec<u8> {
     let mut out = Bytes::default();
     out.i32(i32::try_from(content.len()).expect("below 2 GiB")).raw(content);
     out.0
 }
 
-/// Big-endian bytes, one after the other.
+/// A buffer that appends values in big-endian order.
 #[derive(Default)]
 pub struct Bytes(pub Vec<u8>);
 
 impl Bytes {
-    /// Appends.
+    /// Appends an `i8`.
     pub fn i8(&mut self, value: i8) -> &mut Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Appends.
+    /// Appends an `i16`.
     pub fn i16(&mut self, value: i16) -> &mut Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Appends.
+    /// Appends an `i32`.
     pub fn i32(&mut self, value: i32) -> &mut Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Appends.
+    /// Appends an `i64`.
     pub fn i64(&mut self, value: i64) -> &mut Self {
         self.raw(&value.to_be_bytes())
     }
 
-    /// Appends as it is.
+    /// Appends `bytes` without a length prefix.
     pub fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self
     }
 
-    /// Appends a string with a two-byte length.
+    /// Appends a string with a two-byte length prefix.
     ///
     /// # Panics
-    /// When it is longer than that can say.
+    /// Panics if the length does not fit in an `i16`.
     pub fn string(&mut self, text: &str) -> &mut Self {
         self.i16(i16::try_from(text.len()).expect("a short string")).raw(text.as_bytes())
     }
@@ -175,10 +176,10 @@ fn fill(stream: &mut TcpStream, buffer: &mut [u8]) -> Result<(), Answer> {
     })
 }
 
-/// A Produce request of version 3 with `acks=1` and one partition, framed.
+/// Builds the frame of a Produce v3 request with `acks=1` and one partition.
 ///
 /// # Panics
-/// When it passes 2 GiB.
+/// Panics if the frame exceeds 2 GiB.
 pub fn produce_request(topic: &str, correlation_id: i32, records: &[u8]) -> Vec<u8> {
     let mut body = Bytes::default();
     body.i16(-1).i16(1).i32(10_000); // no transactional id, acks, timeout
@@ -187,46 +188,46 @@ pub fn produce_request(topic: &str, correlation_id: i32, records: &[u8]) -> Vec<
     request(0, 3, correlation_id, &body.0)
 }
 
-/// The error code and base offset of the one partition in a Produce response of version 3.
+/// Returns the error code and base offset of the only partition in a Produce v3 response.
 ///
 /// # Panics
-/// When it is no such response.
+/// Panics if the frame is too short for such a response.
 pub fn produce_result(frame: &[u8], topic: &str) -> (i16, i64) {
-    // correlation id, one topic, its name, one partition, its index
+    // Skip the correlation ID, topic count, topic name, partition count and partition index.
     let at = 4 + 4 + 2 + topic.len() + 4 + 4;
     let error = i16::from_be_bytes(frame[at..at + 2].try_into().expect("two bytes"));
     let base_offset = i64::from_be_bytes(frame[at + 2..at + 10].try_into().expect("eight bytes"));
     (error, base_offset)
 }
 
-/// A record batch whose every field may lie; the defaults are right.
+/// A record batch in which any field can be made invalid. The constructors set valid values.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// Should be 0 from a producer.
+    /// The base offset, which a producer should set to 0.
     pub base_offset: i64,
-    /// Added to the true length.
+    /// An error that is added to the correct length.
     pub length_error: i32,
-    /// Should be 2.
+    /// The format version, which should be 2.
     pub magic: i8,
-    /// XORed into the true checksum.
+    /// A mask that is XORed into the correct checksum.
     pub crc_error: u32,
-    /// Codec in the low three bits.
+    /// The attributes, with the compression codec in the low three bits.
     pub attributes: i16,
-    /// Should be the count less one.
+    /// The last offset delta, which should be `count - 1`.
     pub last_offset_delta: i32,
-    /// How many records there are said to be.
+    /// The record count that the header declares.
     pub count: i32,
-    /// The records, compressed where the attributes say so.
+    /// The encoded records, compressed if the attributes specify a codec.
     pub records: Vec<u8>,
 }
 
 impl Batch {
-    /// One uncompressed record with the value `x`.
+    /// Returns a batch of one uncompressed record with the value `x`.
     pub fn of_one_record() -> Self {
         Self::of(vec![14, 0, 0, 0, 1, 2, b'x', 0])
     }
 
-    /// One record in these bytes.
+    /// Returns a batch that declares one record and holds these bytes.
     pub fn of(records: Vec<u8>) -> Self {
         Self {
             base_offset: 0,
@@ -240,14 +241,14 @@ impl Batch {
         }
     }
 
-    /// The bytes on the wire.
+    /// Encodes the batch in the wire format.
     ///
     /// # Panics
-    /// When it passes 2 GiB.
+    /// Panics if the batch exceeds 2 GiB.
     pub fn bytes(&self) -> Vec<u8> {
         let mut covered = Bytes::default();
         covered.i16(self.attributes).i32(self.last_offset_delta);
-        covered.i64(1_700_000_000_000).i64(1_700_000_000_000); // base and maximal timestamp
+        covered.i64(1_700_000_000_000).i64(1_700_000_000_000); // base and maximum timestamp
         covered.i64(-1).i16(-1).i32(-1); // no producer id, epoch, sequence
         covered.i32(self.count).raw(&self.records);
         let crc = crc_32c(&covered.0) ^ self.crc_error;
@@ -259,13 +260,13 @@ impl Batch {
     }
 }
 
-/// One record with a value of `value_bytes` zeros, written piece by piece.
+/// Writes one record whose value is `value_bytes` zeros, in chunks.
 ///
 /// # Errors
-/// As `to`.
+/// Returns any error from the writer.
 ///
 /// # Panics
-/// When it passes 2 GiB.
+/// Panics if the record exceeds 2 GiB.
 pub fn write_record_of_zeros(to: &mut impl Write, value_bytes: usize) -> std::io::Result<()> {
     let value_length = varint(i64::try_from(value_bytes).expect("below 2 GiB"));
     // attributes, timestamp delta, offset delta, null key, value, no headers
@@ -283,7 +284,7 @@ pub fn write_record_of_zeros(to: &mut impl Write, value_bytes: usize) -> std::io
     to.write_all(&[0])
 }
 
-/// Zigzag, seven bits a byte.
+/// Encodes a zigzag varint, with seven bits in each byte.
 fn varint(value: i64) -> Vec<u8> {
     let mut left = (value << 1 ^ value >> 63).cast_unsigned();
     let mut out = Vec::new();
@@ -295,7 +296,7 @@ fn varint(value: i64) -> Vec<u8> {
     out
 }
 
-/// Bit by bit: slow, short, and not the broker's.
+/// Computes CRC-32C bit by bit. This is slow, but short and independent of the broker's implementation.
 fn crc_32c(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc: u32, &byte| {
         (0..8).fold(crc ^ u32::from(byte), |crc, _| crc >> 1 ^ (0x82f6_3b78 & (crc & 1).wrapping_neg()))
@@ -307,12 +308,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_castagnolis() {
+    fn the_checksum_is_crc_32c() {
         assert_eq!(crc_32c(b"123456789"), 0xe306_9283);
     }
 
     #[test]
-    fn lengths_are_zigzag() {
+    fn varints_are_zigzag_encoded() {
         assert_eq!(varint(0), [0]);
         assert_eq!(varint(-1), [1]);
         assert_eq!(varint(7), [14]);

@@ -1,6 +1,7 @@
-//! Proxies on loopback that keep what the nodes of a cluster say to one another.
+//! Loopback proxies that record the traffic between the nodes of a cluster.
 //!
-//! Each stands before one listener, and its port is the one that others are told. Bytes pass unchanged, frame by frame.
+//! Each proxy sits in front of one listener, and the node advertises the proxy's port. Frames are forwarded
+//! unchanged.
 
 use crate::cutting_proxy::read_frame;
 use bytes::Bytes;
@@ -11,14 +12,14 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
-/// What librdkafka calls itself: it is no node.
+/// librdkafka's client ID. Its requests are left out, because it is not a node.
 const CLIENT: &str = "rdkafka";
 
-/// The proxies of one cluster, and what passed them.
+/// The proxies of one cluster and the traffic that they have recorded.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     begun: Instant,
-    /// In the order of the requests; without a response until it passes.
+    /// The exchanges in request order. Each has an empty response until the response is forwarded.
     exchanges: Arc<Mutex<Vec<Exchange>>>,
 }
 
@@ -29,17 +30,18 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    /// Stands before `port`, where `node` listens, as long as the process runs; gives the port to tell others.
+    /// Starts a proxy for `port`, on which `node` listens, and returns the port to advertise. The proxy runs
+    /// until the process exits.
     ///
     /// # Panics
-    /// When no port is free.
+    /// Panics if no port is free.
     pub fn stand_before(&self, node: i32, port: u16) -> u16 {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("bind a port");
         let told = listener.local_addr().expect("the bound address").port();
         let this = self.clone();
         std::thread::spawn(move || {
             while let Ok((client, _)) = listener.accept() {
-                // A node that is not there refuses: the client finds its connection closed.
+                // If the node is down, the connection is refused and the client's connection is closed.
                 if let Ok(server) = TcpStream::connect(("127.0.0.1", port)) {
                     this.connect(node, told, client, server);
                 }
@@ -49,10 +51,11 @@ impl Recorder {
     }
 
     fn connect(&self, node: i32, port: u16, client: TcpStream, server: TcpStream) {
-        let (asking, answering) = (self.clone(), self.clone());
+        let asking = self.clone();
+        let answering = self.clone();
         let from = client.try_clone().expect("a socket");
         let to = server.try_clone().expect("a socket");
-        // Nodes answer in the order in which they are asked.
+        // Nodes respond in request order.
         let (asked, answered) = mpsc::channel();
         let ask = move |request| {
             let mut exchanges = asking.exchanges.lock().expect("exchanges");
@@ -69,22 +72,23 @@ impl Recorder {
         };
         let answer = move |response| {
             let mut exchanges = answering.exchanges.lock().expect("exchanges");
-            let exchange = &mut exchanges[answered.recv().expect("it was asked")];
-            (exchange.answered_us, exchange.response) = (answering.now_us(), response);
+            let exchange = &mut exchanges[answered.recv().expect("every response follows a request")];
+            exchange.answered_us = answering.now_us();
+            exchange.response = response;
         };
         std::thread::spawn(move || forward(&from, &to, ask));
         std::thread::spawn(move || forward(&server, &client, answer));
     }
 
     fn now_us(&self) -> u64 {
-        u64::try_from(self.begun.elapsed().as_micros()).expect("a short time")
+        u64::try_from(self.begun.elapsed().as_micros()).expect("the elapsed time fits in a u64")
     }
 
-    /// What the Klamm broker and Kafka's said to one another so far, and of what Kafka's said among themselves one example of
-    /// each API.
+    /// Returns all exchanges so far between the Klamm broker and the Kafka nodes, plus one example of each
+    /// API from the exchanges among the Kafka nodes.
     ///
     /// # Panics
-    /// When a thread of a proxy panicked.
+    /// Panics if a proxy thread has panicked.
     pub fn exchanges(&self) -> Vec<Exchange> {
         let mut exchanges = self.exchanges.lock().expect("exchanges").clone();
         let mut examples = BTreeSet::new();
@@ -97,7 +101,7 @@ impl Recorder {
     }
 }
 
-/// Until either side ends.
+/// Forwards frames until either side closes.
 fn forward(from: &TcpStream, mut to: &TcpStream, mut keep: impl FnMut(Bytes)) {
     while let Ok(Some(frame)) = read_frame(from) {
         keep(Bytes::copy_from_slice(&frame[4..]));

@@ -1,6 +1,7 @@
-//! One node that is killed, suspended and started again on the same directory and port: Klamm, or Kafka itself.
+//! A single Klamm or Kafka node that can be killed, suspended and restarted with the same directory and port.
 //!
-//! The checks of exactly-once run against either, so that what they ask of Klamm is known to hold for Kafka.
+//! The exactly-once checks run against both implementations, which confirms that Kafka meets the requirements
+//! that they place on Klamm.
 
 use crate::broker::{Broker, Options, reserve_port};
 use crate::java::Tools;
@@ -9,16 +10,16 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Whose broker.
+/// A broker implementation.
 #[derive(Clone, Copy, Debug)]
 pub enum Product<'a> {
     /// The binary under test.
     Klamm,
-    /// The original.
+    /// Apache Kafka.
     Kafka(&'a Tools),
 }
 
-/// A node and its directory. Dropped, it is killed.
+/// A node and its directory. Dropping it kills the node.
 pub struct Server<'a> {
     place: Place<'a>,
     advertised: SocketAddr,
@@ -37,11 +38,11 @@ enum Running {
 }
 
 impl<'a> Server<'a> {
-    /// A node with its data in `folder`, not started. Clients are told `advertised_port` where given, for a proxy
-    /// that stands before it.
+    /// Prepares a node with its data in `folder`, without starting it. If `advertised_port` is given, the
+    /// node advertises that port, so that clients connect through a proxy.
     ///
     /// # Panics
-    /// When its files cannot be written, or Kafka's directory cannot be formatted.
+    /// Panics if the node's files cannot be written, or if Kafka's directory cannot be formatted.
     pub fn new(
         product: Product<'a>,
         folder: &Path,
@@ -62,7 +63,7 @@ impl<'a> Server<'a> {
             Product::Kafka(tools) => {
                 let data = data.display().to_string();
                 let told = advertised_port.map(|port| format!("PLAINTEXT://{}", loopback(port)));
-                // Of a property that stands twice, the last one counts.
+                // If a property appears twice, the last value wins.
                 let told = told.iter().map(|endpoint| ("advertised.listeners", endpoint.as_str()));
                 let more: Vec<_> = [("log.dirs", &*data)].into_iter().chain(told).collect();
                 let node = Node::new(tools, folder, Layout::Static, 1, &[&more, settings].concat());
@@ -73,12 +74,12 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Where clients begin.
+    /// Returns the advertised address as a value for `bootstrap.servers`.
     pub fn bootstrap(&self) -> String {
         self.advertised.to_string()
     }
 
-    /// Where it listens itself.
+    /// Returns the address that the node itself listens on.
     pub fn address(&self) -> SocketAddr {
         match &self.place {
             Place::Klamm { port, .. } => loopback(*port),
@@ -86,7 +87,7 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Changes a setting from the next start on. Kafka's stay as they were made.
+    /// Changes a setting for the next start. This has no effect on Kafka.
     pub fn set(&mut self, key: &str, value: &str) {
         if let Place::Klamm { settings, .. } = &mut self.place {
             settings.retain(|(old, _)| old != key);
@@ -94,10 +95,10 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Starts it and waits until it serves.
+    /// Starts the node and waits until it is serving.
     ///
     /// # Panics
-    /// When it does not, with all it said.
+    /// Panics with the node's output if it does not start.
     pub fn start(&mut self) {
         self.running = match &self.place {
             Place::Klamm { data, port, settings } => {
@@ -109,10 +110,10 @@ impl<'a> Server<'a> {
         };
     }
 
-    /// SIGKILL, and gone when this returns.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Panics
-    /// When it cannot be killed.
+    /// Panics if the process cannot be killed.
     pub fn kill_9(&mut self) {
         match std::mem::replace(&mut self.running, Running::Nothing) {
             Running::Nothing => {}
@@ -121,18 +122,18 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// SIGSTOP: its connections stay, and nothing answers.
+    /// Sends SIGSTOP. The node's connections stay open, but it does not respond.
     ///
     /// # Panics
-    /// When it does not run.
+    /// Panics if the node is not running.
     pub fn suspend(&self) {
         kill_process(self.process(), Signal::STOP).expect("suspend the broker");
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     ///
     /// # Panics
-    /// When it does not run.
+    /// Panics if the node is not running.
     pub fn resume(&self) {
         kill_process(self.process(), Signal::CONT).expect("resume the broker");
     }
@@ -143,7 +144,8 @@ impl<'a> Server<'a> {
             Running::Klamm(broker) => broker.process_id(),
             Running::Kafka(kafka) => Some(kafka.process_id()),
         };
-        Pid::from_raw(i32::try_from(id.expect("it runs")).expect("a process id")).expect("not 0")
+        Pid::from_raw(i32::try_from(id.expect("the node is running")).expect("a process id"))
+            .expect("a process id is not 0")
     }
 }
 

@@ -1,14 +1,16 @@
-//! Tests that need an outside program, and what happens where it is missing.
+//! Skips tests whose external programs are missing.
 //!
-//! Such a test belongs to the interop tier, and is marked `#[ignore = "interop: …"]`. libtest cannot skip at run time, so a
-//! test that lacks a program prints a line that `cargo xtask test` counts, and returns. With `CI=true` it fails instead.
+//! Such tests belong to the interop tier and are marked `#[ignore = "interop: …"]`. libtest cannot skip a
+//! test at run time, so a test that lacks a program prints a line that `cargo xtask test` counts, and
+//! returns. With `CI=true`, the test fails instead.
 
 use std::path::PathBuf;
 
-/// The path of `program`, or `None` after noting that the test `name` is skipped for want of it.
+/// Returns the path of `program`. If it is not installed, reports the test `name` as skipped and returns
+/// `None`.
 ///
 /// # Panics
-/// With `CI=true` when it is missing.
+/// Panics if the program is missing and `CI=true` is set.
 pub fn need(name: &str, program: &str) -> Option<PathBuf> {
     let found = find(program);
     if found.is_none() {
@@ -17,14 +19,14 @@ pub fn need(name: &str, program: &str) -> Option<PathBuf> {
     found
 }
 
-/// Notes that the test `name` is skipped.
+/// Reports that the test `name` is skipped.
 ///
 /// # Panics
-/// With `CI=true`, where nothing may be missing.
+/// Panics if `CI=true` is set, because CI must run every test.
 pub fn note(name: &str, reason: &str) {
     let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");
-    assert!(!is_ci, "{name}: {reason}, and with CI=true no test may be skipped");
-    // The line must begin at the margin, and libtest may have left its own unfinished.
+    assert!(!is_ci, "{name}: {reason} (tests cannot be skipped with CI=true)");
+    // The message must start a line, and libtest may have left its own line unfinished.
     eprintln!("\nskipped: {reason}");
 }
 

@@ -1,6 +1,7 @@
-//! A file system of a few MiB that a test may fill: a tmpfs in namespaces of its own, so that nobody needs to be root.
+//! A file system of a few MiB that a test can fill. It is a tmpfs in separate user and mount namespaces, so
+//! it does not require root.
 //!
-//! Who shall see it runs in these namespaces; the test itself looks in through `/proc`.
+//! Processes that use the file system run in those namespaces. The test itself accesses it through `/proc`.
 
 use crate::broker;
 use crate::process::Lines;
@@ -13,19 +14,20 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 use tempfile::TempDir;
 
-/// The file system; it ends with this.
+/// A mounted file system. Dropping it destroys the file system.
 #[derive(Debug)]
 pub struct SmallDisk {
-    /// Keeps the namespaces while no broker runs.
+    /// A process that keeps the namespaces alive while no broker is running.
     holder: Child,
     folder: TempDir,
 }
 
 impl SmallDisk {
-    /// One of `mib` MiB, or `None` after noting that the test `name` is skipped because there can be none here.
+    /// Mounts a file system of `mib` MiB. If this system cannot do that, reports the test `name` as skipped
+    /// and returns `None`.
     ///
     /// # Panics
-    /// When a program does not start that is there.
+    /// Panics if an installed program fails to start.
     pub fn mount(name: &str, mib: u32) -> Option<Self> {
         let unshare = skip::need(name, "unshare")?;
         skip::need(name, "nsenter")?;
@@ -43,17 +45,17 @@ impl SmallDisk {
             said.wait_for(Instant::now() + DEADLINE, |line| (line == "mounted").then_some(())).is_some();
         let disk = Self { holder, folder };
         if !is_mounted {
-            skip::note(name, "this system lets nobody mount in a namespace of his own");
+            skip::note(name, "this system does not allow mounting in an unprivileged user namespace");
         }
         is_mounted.then_some(disk)
     }
 
-    /// Where who runs on it finds it.
+    /// Returns the mount point, as processes inside the namespaces see it.
     pub fn path(&self) -> &Path {
         self.folder.path()
     }
 
-    /// `program` on this disk.
+    /// Builds a command that runs `program` inside the namespaces.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--user", "--mount", "--preserve-credentials", "--target"]);
@@ -61,10 +63,10 @@ impl SmallDisk {
         command
     }
 
-    /// Writes to a file on it until it takes no more.
+    /// Appends to a file until the file system is full.
     ///
     /// # Panics
-    /// When the file cannot be made.
+    /// Panics if the file cannot be created.
     pub fn fill(&self) {
         let path = self.seen_from_here().join("ballast");
         let mut file =

@@ -1,4 +1,4 @@
-//! librdkafka's admin client: topics, partitions, configurations.
+//! Tests topic, partition and configuration management with librdkafka's admin client.
 
 use klamm_e2e::broker::Broker;
 use klamm_e2e::clients::{TIMEOUT, admin, block_on, consumer, create_topic, unique_topic};
@@ -31,15 +31,16 @@ fn describe(bootstrap: &str, resource: &ResourceSpecifier<'_>) -> ConfigResource
 }
 
 fn entry<'a>(described: &'a ConfigResource, name: &str) -> &'a ConfigEntry {
-    described.get(name).unwrap_or_else(|| panic!("no {name}"))
+    described.get(name).unwrap_or_else(|| panic!("the configuration has no {name}"))
 }
 
 #[test]
-fn topics_come_and_go() {
+fn topics_can_be_created_deleted_and_recreated() {
     let broker = Broker::start();
     let bootstrap = broker.bootstrap();
     let admin = admin(&bootstrap);
-    let (one, three) = (unique_topic("one"), unique_topic("three"));
+    let one = unique_topic("one");
+    let three = unique_topic("three");
     create_topic(&bootstrap, &one, 1, &[]);
     create_topic(&bootstrap, &three, 3, &[("retention.ms", "60000")]);
     assert_eq!(partition_count(&bootstrap, &one), 1);
@@ -54,16 +55,18 @@ fn topics_come_and_go() {
     let results = block_on(admin.delete_topics(&[&one, "never-there"], &options())).expect("delete topics");
     assert_eq!(results[0], Ok(one.clone()));
     assert_eq!(results[1], Err(("never-there".to_owned(), RDKafkaErrorCode::UnknownTopicOrPartition)));
-    klamm_e2e::wait::until("the topic to be gone", || (partition_count(&bootstrap, &one) == 0).then_some(()));
+    klamm_e2e::wait::until("the topic to be deleted", || {
+        (partition_count(&bootstrap, &one) == 0).then_some(())
+    });
     assert_eq!(partition_count(&bootstrap, &three), 3);
 
-    // The name is free again, and the new topic is empty.
+    // The name can be reused, and the new topic is empty.
     create_topic(&bootstrap, &one, 2, &[]);
     assert_eq!(partition_count(&bootstrap, &one), 2);
 }
 
 #[test]
-fn bad_requests_are_refused_with_kafkas_errors() {
+fn invalid_topics_are_rejected_with_kafkas_error_codes() {
     let broker = Broker::start();
     let admin = admin(&broker.bootstrap());
     let topic = unique_topic("refused");
@@ -113,7 +116,7 @@ fn configurations_are_described_and_altered() {
     let segment = entry(&described, "segment.bytes");
     assert_eq!((segment.value.as_deref(), segment.is_default), (Some("1073741824"), true));
 
-    // The old AlterConfigs replaces all: what is not named falls back to its default.
+    // The legacy AlterConfigs replaces the entire configuration, so omitted keys return to their defaults.
     let alter = AlterConfig::new(resource).set("retention.ms", "120000");
     let results = block_on(admin(&bootstrap).alter_configs([&alter], &options())).expect("alter configs");
     assert!(results[0].is_ok(), "{results:?}");
@@ -124,7 +127,7 @@ fn configurations_are_described_and_altered() {
         .then_some(())
     });
 
-    // The client drops the error of a single resource here, so look at what it left.
+    // The client discards the per-resource error here, so check that the value is unchanged instead.
     let bad = AlterConfig::new(ResourceSpecifier::Topic(&topic)).set("retention.ms", "soon");
     block_on(admin(&bootstrap).alter_configs([&bad], &options())).expect("alter configs");
     let described = describe(&bootstrap, &ResourceSpecifier::Topic(&topic));
@@ -132,7 +135,7 @@ fn configurations_are_described_and_altered() {
 }
 
 #[test]
-fn the_broker_describes_itself() {
+fn the_broker_configuration_can_be_described() {
     let broker = Broker::start();
     let bootstrap = broker.bootstrap();
     let metadata =

@@ -1,7 +1,8 @@
-//! What no well-behaved client sends: the connection is answered or closed, memory stays flat, and other clients
-//! notice nothing.
+//! Tests input that no well-behaved client sends. The broker must respond or close the connection, its memory
+//! use must stay flat, and other clients must be unaffected.
 //!
-//! Each test starts a broker of its own, lets loose an attack, and meanwhile produces and reads back with librdkafka.
+//! Each test starts its own broker and sends it bad input, while librdkafka produces records and reads them
+//! back.
 
 use klamm_e2e::broker::{self, Broker};
 use klamm_e2e::clients::{self, Delivery};
@@ -16,22 +17,22 @@ use std::net::{Shutdown, SocketAddr};
 
 const MIB: u64 = 1024 * 1024;
 
-/// How far an attack may push the broker's peak memory. Room for buffers that are in use for a moment, far below what
-/// any of the attacks asks for.
+/// How much bad input may increase the broker's peak memory. This allows for short-lived buffers, but is far
+/// below the sizes that the inputs declare.
 const GROWTH_BYTES_MAX: u64 = 96 * MIB;
 
-/// Attacks a fresh broker while a normal client works, then looks at the broker's memory.
+/// Sends bad input to a new broker while a normal client uses it, and then checks the broker's memory use.
 ///
-/// Never an outside broker: noise that happens to be a valid request can do lasting harm (Kafka ignores trailing
-/// bytes, so that some of it unregisters the broker).
+/// This never runs against an external broker, because random bytes that happen to form a valid request can
+/// do lasting damage. Kafka ignores trailing bytes, so some of this input unregisters the broker.
 fn under(name: &str, growth_bytes_max: u64, attack: impl Fn(SocketAddr) + Sync) {
     if broker::outside().is_some() {
-        return skip::note(name, "only a broker of our own is attacked");
+        return skip::note(name, "bad input is never sent to an external broker");
     }
     let broker = Broker::start();
     let topic = clients::unique_topic("meanwhile");
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
-    // Warm up first, so that what normal work needs is not blamed on the attack.
+    // Warm up first, so that the memory for normal work is not attributed to the bad input.
     let mut produced = work(&broker, &topic, 0);
     let before = broker.process_id().and_then(memory_bytes);
     std::thread::scope(|scope| {
@@ -50,13 +51,13 @@ fn under(name: &str, growth_bytes_max: u64, attack: impl Fn(SocketAddr) + Sync) 
     let after = broker.process_id().and_then(memory_bytes);
     if let (Some((resident, _)), Some((_, peak))) = (before, after) {
         let grown = peak.saturating_sub(resident);
-        assert!(grown < growth_bytes_max, "grew by {} MiB from {} MiB", grown / MIB, resident / MIB);
+        assert!(grown < growth_bytes_max, "memory grew by {} MiB from {} MiB", grown / MIB, resident / MIB);
     }
     let output = broker.output();
     assert!(!output.contains("panicked at"), "the broker panicked:\n{output}");
 }
 
-/// Produces ten records and reads back exactly those; returns the new end.
+/// Produces ten records, checks that exactly those are read back, and returns the new end offset.
 fn work(broker: &Broker, topic: &str, from: usize) -> usize {
     let producer = clients::producer(&broker.bootstrap(), &[]);
     for number in from..from + 10 {
@@ -76,37 +77,37 @@ fn work(broker: &Broker, topic: &str, from: usize) -> usize {
     from + 10
 }
 
-/// Resident and peak resident bytes of a process.
+/// Returns the resident and peak resident memory of a process in bytes.
 fn memory_bytes(process_id: u32) -> Option<(u64, u64)> {
     let resident = broker::resident_bytes(process_id)?;
     Some((resident, broker::resident_bytes_peak(process_id)?))
 }
 
-/// Sends `bytes`, says that nothing follows, and wants an answer or an end.
+/// Sends `bytes`, shuts down the write side, and asserts that the broker responds or closes the connection.
 fn answered_or_closed(address: SocketAddr, bytes: &[u8], what: &str) -> Answer {
     let mut stream = raw::connect(address);
     raw::write(&mut stream, bytes);
     stream.shutdown(Shutdown::Write).ok();
     let answer = raw::read(&mut stream);
-    assert_ne!(answer, Answer::Silence, "{what}: neither answered nor closed");
+    assert_ne!(answer, Answer::Silence, "{what}: the broker neither responded nor closed the connection");
     answer
 }
 
 fn assert_closed(address: SocketAddr, bytes: &[u8], what: &str) {
-    // The writing side stays open: the broker must end this by itself.
+    // The write side stays open, so the broker must close the connection on its own initiative.
     assert_eq!(raw::exchange(address, bytes), Answer::Closed, "{what}");
 }
 
 #[test]
-fn random_bytes() {
-    under("random_bytes", GROWTH_BYTES_MAX, |address| {
+fn random_bytes_do_not_harm_the_broker() {
+    under("random_bytes_do_not_harm_the_broker", GROWTH_BYTES_MAX, |address| {
         let mut random = Random(42);
         for round in 0..300 {
             let length = usize::try_from(random.next() % 4096).unwrap();
             let noise: Vec<u8> = (0..length).map(|_| random.next().to_le_bytes()[0]).collect();
             answered_or_closed(address, &noise, &format!("noise {round}"));
             answered_or_closed(address, &raw::framed(&noise), &format!("framed noise {round}"));
-            // A believable header in front, so that the noise reaches a decoder.
+            // Prepend a plausible header, so that the random bytes reach a decoder.
             let key = i16::try_from(random.next() % 93).unwrap();
             let version = i16::try_from(random.next() % 19).unwrap();
             answered_or_closed(
@@ -119,14 +120,17 @@ fn random_bytes() {
 }
 
 #[test]
-fn half_frames() {
-    under("half_frames", GROWTH_BYTES_MAX, |address| {
+fn partial_frames_do_not_harm_the_broker() {
+    under("partial_frames_do_not_harm_the_broker", GROWTH_BYTES_MAX, |address| {
         let whole = raw::request(18, 0, 7, &[]);
         for length in 0..whole.len() {
             answered_or_closed(address, &whole[..length], &format!("{length} bytes of a frame"));
         }
-        assert!(matches!(raw::exchange(address, &whole), Answer::Frame(_)), "the whole frame is answered");
-        // Byte by byte it is still a frame.
+        assert!(
+            matches!(raw::exchange(address, &whole), Answer::Frame(_)),
+            "the complete frame should get a response"
+        );
+        // A frame that arrives one byte at a time also gets a response.
         let mut slow = raw::connect(address);
         for byte in &whole {
             raw::write(&mut slow, &[*byte]);
@@ -136,13 +140,14 @@ fn half_frames() {
 }
 
 #[test]
-fn impossible_frame_lengths() {
-    under("impossible_frame_lengths", GROWTH_BYTES_MAX, |address| {
+fn invalid_frame_lengths_close_the_connection() {
+    under("invalid_frame_lengths_close_the_connection", GROWTH_BYTES_MAX, |address| {
         for length in [-1, i32::MIN, i32::MAX, i32::MAX - 4, 104_857_601] {
             assert_closed(address, &length.to_be_bytes(), &format!("a frame of {length} bytes"));
         }
         answered_or_closed(address, &0_i32.to_be_bytes(), "an empty frame");
-        // The largest frame allowed, announced by many and sent by none: nothing is set aside for it.
+        // Many connections declare the largest allowed frame but never send it. The broker must not allocate
+        // memory for it.
         let mut announced = Vec::new();
         for _ in 0..100 {
             let mut stream = raw::connect(address);
@@ -155,35 +160,36 @@ fn impossible_frame_lengths() {
 }
 
 #[test]
-fn unknown_apis_and_versions() {
-    under("unknown_apis_and_versions", GROWTH_BYTES_MAX, |address| {
+fn unknown_apis_and_versions_are_rejected() {
+    under("unknown_apis_and_versions_are_rejected", GROWTH_BYTES_MAX, |address| {
         for key in [-1, 4, 93, 999, i16::MAX, i16::MIN] {
             assert_closed(address, &raw::request(key, 0, 7, &[]), &format!("api key {key}"));
         }
         for (key, version) in [(0, 99), (1, 99), (3, 99), (3, -1), (19, 99), (0, i16::MAX)] {
             assert_closed(address, &raw::request(key, version, 7, &[]), &format!("api {key} v{version}"));
         }
-        // Only ApiVersions answers, in version 0, so that a newer client can find out.
+        // Only ApiVersions gets a response, in version 0, so that a newer client can learn the supported
+        // versions.
         for version in [6, 99, i16::MAX] {
             let Answer::Frame(frame) = raw::exchange(address, &raw::request(18, version, 7, &[0xff; 40]))
             else {
-                panic!("ApiVersions v{version} was not answered")
+                panic!("no response to ApiVersions v{version}")
             };
             assert_eq!(frame[..4], 7_i32.to_be_bytes(), "correlation id");
             assert_eq!(frame[4..6], 35_i16.to_be_bytes(), "UNSUPPORTED_VERSION");
             assert_eq!(
                 frame[6..],
                 [0, 0, 0, 1, 0, 18, 0, 0, 0, 5],
-                "this API, from version 0 to 5, and no other"
+                "the response should list only ApiVersions, versions 0 to 5"
             );
         }
     });
 }
 
-/// Every API in every version with counts and lengths that no frame can hold.
+/// Sends every version of every API with counts and lengths that no frame can hold.
 #[test]
-fn absurd_counts() {
-    under("absurd_counts", GROWTH_BYTES_MAX, |address| {
+fn huge_counts_do_not_exhaust_memory() {
+    under("huge_counts_do_not_exhaust_memory", GROWTH_BYTES_MAX, |address| {
         let many = i32::MAX.to_be_bytes().repeat(16);
         let nested: Vec<u8> = [0, 0, 0, 1].repeat(4).into_iter().chain(many.iter().copied()).collect();
         let compact = [0xff, 0xff, 0xff, 0xff, 0x0f].repeat(16);
@@ -199,7 +205,7 @@ fn absurd_counts() {
                 }
             }
         }
-        // A megabyte of claims, each small, that expand when decoded: a million one-byte topics in one Metadata.
+        // Many small elements that expand when decoded: a million empty topic names in one Metadata request.
         let mut body = Bytes::default();
         body.i32(1_000_000);
         for _ in 0..1_000_000 {
@@ -210,8 +216,8 @@ fn absurd_counts() {
 }
 
 #[test]
-fn broken_batches() {
-    under("broken_batches", GROWTH_BYTES_MAX, |address| {
+fn malformed_batches_are_rejected() {
+    under("malformed_batches_are_rejected", GROWTH_BYTES_MAX, |address| {
         let broker = address.to_string();
         let topic = clients::unique_topic("broken");
         clients::create_topic(&broker, &topic, 1, &[]);
@@ -219,39 +225,42 @@ fn broken_batches() {
         let produce = |batch: &[u8]| match raw::exchange(address, &raw::produce_request(&topic, 7, batch)) {
             Answer::Frame(frame) => Some(raw::produce_result(&frame, &topic)),
             Answer::Closed => None,
-            Answer::Silence => panic!("neither answered nor closed"),
+            Answer::Silence => panic!("the broker neither responded nor closed the connection"),
         };
-        assert_eq!(produce(&good.bytes()), Some((0, 0)), "the unbroken one is taken");
+        assert_eq!(produce(&good.bytes()), Some((0, 0)), "the valid batch should be accepted");
 
         const CORRUPT_MESSAGE: i16 = 2;
         let wrong_crc = Batch { crc_error: 1, ..good.clone() };
         assert_eq!(produce(&wrong_crc.bytes()), Some((CORRUPT_MESSAGE, -1)));
         let broken = [
-            ("a lying count", Batch { count: i32::MAX, ..good.clone() }),
+            ("a count that is too large", Batch { count: i32::MAX, ..good.clone() }),
             ("a negative count", Batch { count: -1, ..good.clone() }),
             ("no records", Batch { count: 0, ..good.clone() }),
-            ("a lying last offset", Batch { last_offset_delta: i32::MAX, ..good.clone() }),
+            ("a last offset delta that is too large", Batch { last_offset_delta: i32::MAX, ..good.clone() }),
             ("magic 0", Batch { magic: 0, ..good.clone() }),
             ("magic 1", Batch { magic: 1, ..good.clone() }),
             ("magic 9", Batch { magic: 9, ..good.clone() }),
-            ("a length beyond the bytes", Batch { length_error: 1, ..good.clone() }),
-            ("a length below the bytes", Batch { length_error: -1, ..good.clone() }),
-            ("an absurd length", Batch { length_error: i32::MAX / 2, ..good.clone() }),
+            ("a length that is too long", Batch { length_error: 1, ..good.clone() }),
+            ("a length that is too short", Batch { length_error: -1, ..good.clone() }),
+            ("a huge length", Batch { length_error: i32::MAX / 2, ..good.clone() }),
             ("a negative length", Batch { length_error: -1000, ..good.clone() }),
-            ("a control batch", Batch { attributes: 0x20, ..good.clone() }),
+            ("the control flag", Batch { attributes: 0x20, ..good.clone() }),
             ("an unknown codec", Batch { attributes: 7, ..good.clone() }),
-            ("gzip that is none", Batch { attributes: 1, ..good.clone() }),
-            ("snappy that is none", Batch { attributes: 2, ..good.clone() }),
-            ("lz4 that is none", Batch { attributes: 3, ..good.clone() }),
-            ("bytes left over", Batch::of(vec![14, 0, 0, 0, 1, 2, b'x', 0, 0, 0])),
+            ("invalid gzip data", Batch { attributes: 1, ..good.clone() }),
+            ("invalid snappy data", Batch { attributes: 2, ..good.clone() }),
+            ("invalid lz4 data", Batch { attributes: 3, ..good.clone() }),
+            ("trailing bytes", Batch::of(vec![14, 0, 0, 0, 1, 2, b'x', 0, 0, 0])),
             ("a record of negative length", Batch::of(vec![1, 0, 0, 0, 1, 2, b'x', 0])),
             ("a value beyond the record", Batch::of(vec![14, 0, 0, 0, 1, 0x7e, b'x', 0])),
             ("half a record", Batch::of(vec![14, 0, 0])),
-            ("absurd header count", Batch::of(vec![22, 0, 0, 0, 1, 2, b'x', 0xfe, 0xff, 0xff, 0xff, 0x0f])),
+            ("a huge header count", Batch::of(vec![22, 0, 0, 0, 1, 2, b'x', 0xfe, 0xff, 0xff, 0xff, 0x0f])),
         ];
         for (what, batch) in &broken {
             let result = produce(&batch.bytes());
-            assert!(result.is_none_or(|(error, _)| error != 0), "{what} was taken: {result:?}");
+            assert!(
+                result.is_none_or(|(error, _)| error != 0),
+                "a batch with {what} was accepted: {result:?}"
+            );
         }
         let twice = [good.bytes(), good.bytes()].concat();
         assert!(produce(&twice).is_none_or(|(error, _)| error != 0), "two batches in one partition");
@@ -259,26 +268,27 @@ fn broken_batches() {
             let result = produce(&good.bytes()[..length]);
             assert!(result.is_none_or(|(error, _)| error != 0), "{length} bytes of a batch: {result:?}");
         }
-        assert_eq!(produce(&good.bytes()), Some((0, 1)), "none of the broken ones left a trace");
+        assert_eq!(produce(&good.bytes()), Some((0, 1)), "no malformed batch should have been appended");
     });
 }
 
-/// Half a gigabyte of zeros in half a megabyte, or far less: the broker may take it or not, in flat memory.
+/// Sends up to half a gigabyte of zeros, compressed to half a megabyte or much less. The broker may accept or
+/// reject the batch, but its memory use must stay flat.
 #[test]
-fn compression_bombs() {
+fn compression_bombs_do_not_exhaust_memory() {
     const EXPANDED_BYTES: usize = 512 * 1024 * 1024;
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     raw::write_record_of_zeros(&mut gzip, EXPANDED_BYTES / 4).expect("compress");
     let mut zstd = zstd::Encoder::new(Vec::new(), 1).expect("an encoder");
     raw::write_record_of_zeros(&mut zstd, EXPANDED_BYTES).expect("compress");
     let bombs = [(1, gzip.finish().expect("compress")), (4, zstd.finish().expect("compress"))];
-    under("compression_bombs", GROWTH_BYTES_MAX, |address| {
+    under("compression_bombs_do_not_exhaust_memory", GROWTH_BYTES_MAX, |address| {
         let topic = clients::unique_topic("bombs");
         clients::create_topic(&address.to_string(), &topic, 1, &[]);
         std::thread::scope(|scope| {
             for (attributes, records) in bombs.iter().cycle().take(6) {
                 let batch = Batch { attributes: *attributes, ..Batch::of(records.clone()) };
-                // Zstandard needs Produce 7, which differs from 3 in the response alone.
+                // Zstandard requires Produce v7, which differs from v3 only in the response.
                 let mut request = raw::produce_request(&topic, 7, &batch.bytes());
                 request[7] = 7;
                 scope.spawn(move || answered_or_closed(address, &request, &format!("codec {attributes}")));
@@ -288,36 +298,40 @@ fn compression_bombs() {
 }
 
 #[test]
-fn ten_thousand_connections() {
+fn ten_thousand_connections_are_served_with_bounded_memory() {
     const WANTED: u64 = 10_000;
-    /// Per connection: a task, its socket's state, and no buffer.
+    /// Each connection needs a task and its socket state, but no buffer.
     const BYTES_PER_CONNECTION_MAX: u64 = 12 * 1024;
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).ok();
     let allowed = limit.maximum.unwrap_or(u64::MAX).saturating_sub(1000);
     let count = WANTED.min(allowed);
     if count < WANTED {
-        eprintln!("{count} connections instead of {WANTED}: the hard limit of open files allows no more");
+        eprintln!("using {count} connections instead of {WANTED} because of the hard limit on open files");
     }
-    under("ten_thousand_connections", GROWTH_BYTES_MAX + count * BYTES_PER_CONNECTION_MAX, |address| {
-        let mut connections = Vec::new();
-        for number in 0..count {
-            let mut stream = raw::connect(address);
-            stream.write_all(&[0]).unwrap_or_else(|error| panic!("connection {number}: {error}"));
-            connections.push(stream);
-        }
-        // With all of them open, a new one is answered.
-        assert!(matches!(raw::exchange(address, &raw::request(18, 0, 7, &[])), Answer::Frame(_)));
-        // And each of them is still served: the rest of its frame brings the answer.
-        let rest = &raw::request(18, 0, 7, &[])[1..];
-        for stream in connections.iter_mut().step_by(500) {
-            raw::write(stream, rest);
-            assert!(matches!(raw::read(stream), Answer::Frame(_)));
-        }
-    });
+    under(
+        "ten_thousand_connections_are_served_with_bounded_memory",
+        GROWTH_BYTES_MAX + count * BYTES_PER_CONNECTION_MAX,
+        |address| {
+            let mut connections = Vec::new();
+            for number in 0..count {
+                let mut stream = raw::connect(address);
+                stream.write_all(&[0]).unwrap_or_else(|error| panic!("connection {number}: {error}"));
+                connections.push(stream);
+            }
+            // A new connection gets a response while all the others are open.
+            assert!(matches!(raw::exchange(address, &raw::request(18, 0, 7, &[])), Answer::Frame(_)));
+            // The open connections are still served: completing a frame produces a response.
+            let rest = &raw::request(18, 0, 7, &[])[1..];
+            for stream in connections.iter_mut().step_by(500) {
+                raw::write(stream, rest);
+                assert!(matches!(raw::read(stream), Answer::Frame(_)));
+            }
+        },
+    );
 }
 
-/// Xorshift: noise that repeats.
+/// A xorshift generator for reproducible random input.
 struct Random(u64);
 
 impl Random {

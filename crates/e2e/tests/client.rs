@@ -1,5 +1,5 @@
-//! `klamm-client` and the commands on it: one suite, run against Klamm and against Apache Kafka. Most of it is shell, in
-//! `client/`, as a user would type it.
+//! Tests `klamm-client` and the commands built on it. The same suite runs against Klamm and Apache Kafka.
+//! Most of it consists of the shell scripts in `client/`, which run commands as a user would type them.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -23,18 +23,18 @@ macro_rules! against_both {
             #[test]
             #[ignore = "interop: needs Java, kcat and OpenSSL"]
             fn klamm() {
-                Desk::new().inspect(|desk| $test(desk, Product::Klamm));
+                Desk::new().inspect(|shell| $test(shell, Product::Klamm));
             }
 
             #[test]
             #[ignore = "interop: needs Java, kcat and OpenSSL"]
             fn kafka() {
-                Desk::new().inspect(|desk| $test(desk, Product::Kafka(&desk.tools)));
+                Desk::new().inspect(|shell| $test(shell, Product::Kafka(&shell.tools)));
             }
         }
     )*};
 }
-against_both!(commands, kafkas_names, doors, beside_strangers, exactly_once);
+against_both!(commands, kafka_tool_names, tls_and_sasl, with_other_clients, exactly_once);
 
 mod lag;
 mod strangers;
@@ -50,7 +50,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("group.consumer.session.timeout.ms", "8000"),
 ];
 
-/// The head of a script: the words of `client/words.sh`, and where the broker is.
+/// Returns the prelude of a script: the broker's address and the helper functions in `client/words.sh`.
 fn head(address: &str, product: Product<'_>) -> String {
     let is_kafka = matches!(product, Product::Kafka(_));
     format!(
@@ -71,7 +71,7 @@ fn commands(desk: &Desk, product: Product<'_>) {
     for script in [include_str!("client/week.sh"), include_str!("client/records.sh")] {
         desk.sh(&format!("{head}{script}"));
     }
-    // Under a producer and a group's member the broker is killed.
+    // Kill the broker while a producer and a group member are running.
     let write = "seq 9999 | klamm produce steady --rate 2000 & klamm consume steady -g steady --from-beginning -n 9999 > steady";
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -83,14 +83,15 @@ fn commands(desk: &Desk, product: Product<'_>) {
     });
 }
 
-fn kafkas_names(desk: &Desk, product: Product<'_>) {
+fn kafka_tool_names(desk: &Desk, product: Product<'_>) {
     let (server, _) = serving(desk, product);
     desk.sh("klamm links ours");
     let run = |first: &str, line: &str| {
         desk.try_sh(&format!("set +eu; export B={} PATH={first}$PATH\n{line}", server.bootstrap()))
     };
     for line in include_str!("client/kafka_names.txt").lines() {
-        let (compared, ours) = (line.strip_prefix("= "), run("$PWD/ours:", line.trim_start_matches("= ")));
+        let compared = line.strip_prefix("= ");
+        let ours = run("$PWD/ours:", line.trim_start_matches("= "));
         match compared.map(|line| run("", line)) {
             Some(kafkas) => assert_eq!((ours.status, ours.stdout), (kafkas.status, kafkas.stdout), "{line}"),
             None => assert!(ours.status.success(), "{line}: {ours:?}"),
@@ -98,7 +99,7 @@ fn kafkas_names(desk: &Desk, product: Product<'_>) {
     }
 }
 
-fn beside_strangers(desk: &Desk, product: Product<'_>) {
+fn with_other_clients(desk: &Desk, product: Product<'_>) {
     let (server, head) = serving(desk, product);
     desk.sh(&format!("{head}{}", include_str!("client/strangers.sh")));
     std::thread::scope(|scope| {
@@ -127,9 +128,10 @@ fn exactly_once(desk: &Desk, product: Product<'_>) {
     }
 }
 
-fn doors(desk: &Desk, product: Product<'_>) {
+fn tls_and_sasl(desk: &Desk, product: Product<'_>) {
     let is_kafka = matches!(product, Product::Kafka(_));
-    let (sasl, modules) = ("listener.name.sasl_ssl", "org.apache.kafka.common.security");
+    let sasl = "listener.name.sasl_ssl";
+    let modules = "org.apache.kafka.common.security";
     let mut text = format!(
         "log.dirs={}\nssl.keystore.type=PEM\nssl.keystore.location={}\nssl.truststore.type=PEM\nssl.truststore.location={}\n\
          listener.name.ssl.ssl.client.auth=required\n{sasl}.plain.sasl.jaas.config={PLAIN} required user_ann=\"ann-secret\";\n\
@@ -140,13 +142,13 @@ fn doors(desk: &Desk, product: Product<'_>) {
         desk.path("server.pem"),
         desk.path("ca.crt"),
     );
-    // Klamm takes no unsigned tokens; signed ones are in `tenants/logins.py`.
+    // Klamm does not accept unsigned tokens. Signed tokens are tested in `tenants/logins.py`.
     if is_kafka {
         text += &format!(
             ",OAUTHBEARER\nconnections.max.reauth.ms=2500\n{sasl}.oauthbearer.sasl.jaas.config={modules}.oauthbearer.OAuthBearerLoginModule required;"
         );
     }
-    // A certificate for the address alone, so that the name `localhost` is one that it lacks.
+    // The certificate covers only the IP address, so that it does not match the name `localhost`.
     desk.sh("NAMES=IP:127.0.0.1 issue server ca /CN=server");
     let node = Node::new(
         &desk.tools,
@@ -155,11 +157,13 @@ fn doors(desk: &Desk, product: Product<'_>) {
         1,
         &Vec::from_iter(text.lines().filter_map(|line| line.split_once('='))),
     );
-    let [tls, logins] = ["SSL", "SASL_SSL"].map(|protocol| {
+    let add_listener = |protocol: &str| {
         let address = SocketAddr::from(([127, 0, 0, 1], broker::reserve_port()));
         node.add_listener(protocol, address);
         address
-    });
+    };
+    let tls = add_listener("SSL");
+    let logins = add_listener("SASL_SSL");
     let _running = if is_kafka { Ok((node.format(), node.start_kafka())) } else { Err(node.klamm().start()) };
     let endpoint = token_endpoint(desk.path("token"));
     desk.sh(&format!(
@@ -169,7 +173,8 @@ fn doors(desk: &Desk, product: Product<'_>) {
     ));
 }
 
-/// Gives the file's token to `app:secret`, and 401 to all else.
+/// Starts an OAuth token endpoint. It returns the token in `file` to the client `app:secret`, and 401 to all
+/// others.
 fn token_endpoint(file: String) -> SocketAddr {
     endpoint(move |head, _| match head.contains("Basic YXBwOnNlY3JldA==") {
         true => {
@@ -179,7 +184,7 @@ fn token_endpoint(file: String) -> SocketAddr {
     })
 }
 
-/// An HTTP server: status and body for a request's head and body.
+/// Starts an HTTP server. `respond` maps a request's head and body to a status and a response body.
 fn endpoint(mut answer: impl FnMut(&str, &[u8]) -> (u16, String) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -201,7 +206,7 @@ fn endpoint(mut answer: impl FnMut(&str, &[u8]) -> (u16, String) + Send + 'stati
     address
 }
 
-/// With `KLAMM_CLIENT_LONG` set, on three of Kafka's too.
+/// With `KLAMM_CLIENT_LONG` set, this also runs against three Kafka nodes.
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn partitions_are_moved_and_nodes_restarted() {
@@ -214,7 +219,7 @@ fn partitions_are_moved_and_nodes_restarted() {
             &[product; 3],
             desk.folder.path(),
             false,
-            // Leaders move only when they are told to, also on a busy machine.
+            // Leadership must move only on request, even on a busy machine.
             &[("auto.leader.rebalance.enable", "false"), ("broker.session.timeout.ms", "30000")],
         );
         let head = head(&cluster.bootstrap(), product) + include_str!("client/cluster.sh");
@@ -228,8 +233,9 @@ fn partitions_are_moved_and_nodes_restarted() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn the_quick_start_needs_klamm_alone() {
-    let (Some(desk), broker) = (Desk::new(), Broker::start()) else { return };
+fn the_quick_start_works_with_only_the_klamm_binary() {
+    let Some(desk) = Desk::new() else { return };
+    let broker = Broker::start();
     let said = desk.sh(&(head(&broker.bootstrap(), Product::Klamm)
         + &commands_of("docs/quick-start.md", "klamm ").join("\n")));
     assert!(said.starts_with("hello\nhello\n") && said.contains("LAG-SECONDS"), "{said}");

@@ -1,5 +1,5 @@
-//! Three nodes of ours: nothing that was acknowledged is lost while each of them dies, stops and comes back, the active
-//! controller among them.
+//! Tests a cluster of three Klamm nodes. No acknowledged record may be lost while each node, including the
+//! active controller, is killed, stopped and restarted.
 
 use klamm_e2e::broker::{self, Options, reserve_port};
 use klamm_e2e::cluster::Cluster;
@@ -12,11 +12,11 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// A broker that is gone is noticed soon.
+/// Short timeouts, so that a dead broker is detected quickly.
 const SOON: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\n";
 
 #[test]
-fn nothing_is_lost_while_three_nodes_die_stop_and_come_back() {
+fn no_acknowledged_record_is_lost_while_nodes_are_killed_and_restarted() {
     let folder = broker::folder();
     let mut cluster = Cluster::start(&[Product::Klamm; 3], folder.path(), false, &[]);
     let bootstrap = cluster.bootstrap();
@@ -26,7 +26,7 @@ fn nothing_is_lost_while_three_nodes_die_stop_and_come_back() {
         let producing = scope.spawn(|| load::produce(&bootstrap, &stop));
         let stopping = load::Stop(&stop);
         for end in [Cluster::kill_9, Cluster::stop] {
-            // One of them is the active controller.
+            // One of the nodes is the active controller.
             for node in 0..3 {
                 end(&mut cluster, node);
                 cluster.start_stopped();
@@ -40,20 +40,20 @@ fn nothing_is_lost_while_three_nodes_die_stop_and_come_back() {
     load::check(&bootstrap, &acked);
 }
 
-/// Who waits for a broker that is to join.
+/// Waits until the metadata lists `count` brokers.
 fn wait_for_brokers(bootstrap: &str, count: usize) {
     let is_there = wait::until_by(Instant::now() + LIMIT, || {
         let metadata = clients::consumer(bootstrap, &[]).fetch_metadata(None, Duration::from_secs(2)).ok()?;
         (metadata.brokers().len() == count).then_some(())
     });
-    assert!(is_there.is_some(), "there are not {count} brokers");
+    assert!(is_there.is_some(), "the metadata does not list {count} brokers");
 }
 
-/// A controller of ours that is nothing else, a broker of ours and two of Kafka's.
+/// Runs a dedicated Klamm controller with one Klamm broker and two Kafka brokers.
 #[test]
 #[ignore = "interop: needs Java"]
-fn c10_r14_kafkas_brokers_work_under_our_controller() {
-    let Some(tools) = Tools::need("c10_r14_kafkas_brokers_work_under_our_controller") else { return };
+fn kafka_brokers_work_with_a_klamm_controller() {
+    let Some(tools) = Tools::need("kafka_brokers_work_with_a_klamm_controller") else { return };
     let folder = broker::folder();
     let controller_port = reserve_port();
     let write = |node: i32, text: String| {
@@ -98,10 +98,10 @@ fn c10_r14_kafkas_brokers_work_under_our_controller() {
     let acked = std::thread::scope(|scope| {
         let producing = scope.spawn(|| load::produce(&bootstrap, &stop));
         let stopping = load::Stop(&stop);
-        load::wait_for_all_in_sync(&bootstrap, "at first");
+        load::wait_for_all_in_sync(&bootstrap, "initially");
         deciding.kill_9();
         let deciding = controller.start();
-        // It decides again, and everybody follows.
+        // The restarted controller accepts changes again, and all brokers apply them.
         clients::create_topic(&bootstrap, "later", 1, &[]);
         drop(stopping);
         (producing.join().expect("the producer"), deciding)
@@ -111,9 +111,10 @@ fn c10_r14_kafkas_brokers_work_under_our_controller() {
 }
 
 #[test]
-fn a_node_of_several_founds_no_cluster_by_itself() {
+fn a_multi_voter_node_does_not_bootstrap_without_a_cluster_id() {
     let folder = broker::folder();
-    let (own, other) = (reserve_port(), reserve_port());
+    let own = reserve_port();
+    let other = reserve_port();
     let options = Options::new(folder.path())
         .set("listeners", format!("PLAINTEXT://127.0.0.1:0,CONTROLLER://127.0.0.1:{own}"))
         .set("controller.listener.names", "CONTROLLER")

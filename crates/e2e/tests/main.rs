@@ -1,6 +1,7 @@
-//! Clients that nobody here wrote, over the real binary.
+//! End-to-end tests that run third-party clients against the real binary.
 //!
-//! One executable for all files of this folder, each named here: it is linked once, and its tests run side by side.
+//! All files in this directory are modules of one executable and must be listed here. The executable is
+//! linked only once, and all its tests run in parallel.
 
 mod admin;
 mod bad_input;

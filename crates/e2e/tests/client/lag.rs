@@ -1,8 +1,10 @@
-//! The lag monitor: `klamm console` on either broker, and within `klamm serve`.
+//! Tests the lag monitor, both as `klamm console` against either broker implementation and embedded in
+//! `klamm serve`.
 
 use super::*;
 
-/// The rest of a script's head.
+/// Starts a webhook receiver, and returns the additional script prelude for these tests and the receiver's
+/// address.
 fn words(desk: &Desk) -> (String, SocketAddr) {
     let mut notices = std::fs::File::create(desk.path("notices")).unwrap();
     let hook = endpoint(move |head, body| {
@@ -11,7 +13,8 @@ fn words(desk: &Desk) -> (String, SocketAddr) {
         }
         (204, String::new())
     });
-    let [down, prometheus] = [(); 2].map(|()| broker::reserve_port());
+    let down = broker::reserve_port();
+    let prometheus = broker::reserve_port();
     (
         format!(
             "HOOK={hook} DOWN=127.0.0.1:{down} PROMETHEUS=127.0.0.1:{prometheus}\n{}",
@@ -27,9 +30,9 @@ fn has_programs() -> bool {
         .all(|program| klamm_e2e::skip::need("client::lag", program).is_some())
 }
 
-against_both!(watched_from_outside);
+against_both!(standalone_monitor);
 
-fn watched_from_outside(desk: &Desk, product: Product<'_>) {
+fn standalone_monitor(desk: &Desk, product: Product<'_>) {
     if has_programs() {
         let (_server, head) = serving(desk, product);
         desk.sh(&(head
@@ -40,14 +43,14 @@ fn watched_from_outside(desk: &Desk, product: Product<'_>) {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and Prometheus"]
-fn behind_logins() {
+fn the_monitor_works_with_authentication() {
     let Some(desk) = Desk::new().filter(|_| has_programs()) else { return };
     desk.sh(&[include_str!("words.sh"), &words(&desk).0, "behind_logins"].concat());
 }
 
 #[test]
 #[ignore = "interop: needs Java, kcat and Prometheus"]
-fn three_nodes_tell_one_incident_while_each_is_restarted() {
+fn three_nodes_report_one_incident_across_a_rolling_restart() {
     let Some(desk) = Desk::new().filter(|_| has_programs()) else { return };
     let (words, hook) = words(&desk);
     let settings = [

@@ -1,4 +1,4 @@
-//! librdkafka's, Java's and our consumers in one group.
+//! Tests a group whose members use librdkafka, the Java client and `klamm-client`.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -17,13 +17,14 @@ const WAVE: u32 = 20_000;
 
 type Seen = Arc<Mutex<BTreeSet<u32>>>;
 
-/// Killed when it is dropped.
+/// A consumer process whose output is collected. Dropping it kills the process.
 struct Printing(Child);
 
 impl Printing {
     fn start(command: &mut Command, seen: &Seen) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let (lines, seen) = (BufReader::new(child.stdout.take().unwrap()).lines(), seen.clone());
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let seen = seen.clone();
         std::thread::spawn(move || {
             lines.map_while(Result::ok).for_each(|line| seen.lock().unwrap().extend(line.parse::<u32>()))
         });
@@ -37,13 +38,12 @@ impl Drop for Printing {
     }
 }
 
-/// Ours leads first, and follows later. `kind` is `consumer` or an assignor, and names topic and group too.
+/// Runs a mixed group in which a Klamm consumer is first the leader and later a follower. `kind` is
+/// `consumer` or the name of an assignor, and is also used as the topic name and group ID.
 pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
-    let (admin, producer, seen) = (
-        Admin::connect(address).wait().unwrap(),
-        Producer::connect(address).wait().unwrap(),
-        Seen::default(),
-    );
+    let admin = Admin::connect(address).wait().unwrap();
+    let producer = Producer::connect(address).wait().unwrap();
+    let seen = Seen::default();
     admin.create_topics([NewTopic::new(kind).partitions(6)]).wait().unwrap().all().unwrap();
     let mut settings = vec![
         ("group.id", kind),
@@ -76,9 +76,13 @@ pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
     };
     let until = |what: &str, holds: &dyn Fn() -> bool| {
         let held = wait::until_by(Instant::now() + Duration::from_secs(180), || holds().then_some(()));
-        assert!(held.is_some(), "{kind}: never {what}: {:?}", admin.describe_groups([kind]).wait());
+        assert!(
+            held.is_some(),
+            "{kind}: timed out waiting for {what}: {:?}",
+            admin.describe_groups([kind]).wait()
+        );
     };
-    // The next change comes while a wave is being read.
+    // Each membership change happens while a wave of records is being consumed.
     let wave = |number: u32, members: usize| {
         let shares = || {
             Some(Vec::from_iter(
@@ -93,7 +97,7 @@ pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
                     .map(|it| it.assignment.len()),
             ))
         };
-        until("even", &|| shares() == Some(vec![6 / members; members]));
+        until("an even assignment", &|| shares() == Some(vec![6 / members; members]));
         (number * WAVE..(number + 1) * WAVE).for_each(|it| {
             drop(producer.enqueue(Record::to(kind).key(it).value(it.to_string())).wait().unwrap())
         });
@@ -106,7 +110,9 @@ pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
         java.args(["--bootstrap-server", address, "--topic", kind]).args(options("--command-property")),
         &seen,
     );
-    let (consumer, own, librdkafka) = (clients::consumer(address, &settings), seen.clone(), Arc::new(()));
+    let consumer = clients::consumer(address, &settings);
+    let own = seen.clone();
+    let librdkafka = Arc::new(());
     consumer.subscribe(&[kind]).unwrap();
     let is_wanted = Arc::downgrade(&librdkafka);
     std::thread::spawn(move || {
@@ -124,5 +130,5 @@ pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
     wave(3, 3);
     drop((java, librdkafka));
     wave(4, 1);
-    until("all read", &|| seen.lock().unwrap().len() == 5 * WAVE as usize);
+    until("all records to be read", &|| seen.lock().unwrap().len() == 5 * WAVE as usize);
 }
