@@ -1,7 +1,9 @@
-//! Deleted partitions whose files are still there: whoever deleted the wrong topic has `log.segment.delete.delay.ms` to
-//! stop the broker and take them, unless the disk needs the room.
+//! Delayed removal of the files of deleted partitions.
 //!
-//! **Invariant:** while something waits there is one task that looks after it.
+//! The files are kept for `log.segment.delete.delay.ms`, so that an operator who deleted the wrong topic can
+//! stop the broker and recover them. They are removed earlier if the disk runs low on space.
+//!
+//! **Invariant:** exactly one removal task runs while any deletion is pending.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,10 +12,10 @@ use klamm_protocol::time::MonoMs;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::{LogDirs, Marked};
 
-/// How often the disk is asked whether the files may stay a little longer.
+/// The interval between checks of whether low disk space requires an early removal.
 const ROOM_CHECK_INTERVAL_MS: u64 = 1_000;
 
-/// What waits.
+/// The deleted partitions whose files have not been removed yet.
 #[derive(Default)]
 pub(super) struct Deletions {
     waiting: Arc<Mutex<Waiting>>,
@@ -21,28 +23,31 @@ pub(super) struct Deletions {
 
 #[derive(Default)]
 struct Waiting {
-    /// Each until then.
+    /// Each deletion, with the time at which it is due.
     all: Vec<(MonoMs, Marked)>,
     has_task: bool,
 }
 
 impl Deletions {
-    /// Has the files of `marked` removed at `due`, or before.
+    /// Schedules the files of `marked` for removal at `due`, or earlier if disk space is low.
     pub(super) fn add<H: Host>(&self, host: &H, dirs: &Arc<LogDirs>, marked: Vec<Marked>, due: MonoMs) {
-        let mut waiting = self.waiting.lock().expect("nothing panics in here");
+        let mut waiting = self.waiting.lock().expect("the deletion queue lock is not poisoned");
         waiting.all.extend(marked.into_iter().map(|one| (due, one)));
         if waiting.all.is_empty() || std::mem::replace(&mut waiting.has_task, true) {
             return;
         }
-        let (looking, dirs, waiting) = (host.clone(), dirs.clone(), self.waiting.clone());
+        let looking = host.clone();
+        let dirs = dirs.clone();
+        let waiting = self.waiting.clone();
         host.spawn("deletion", async move {
             loop {
                 let now = looking.mono();
-                let (dirs, of_job) = (dirs.clone(), waiting.clone());
-                // Many gigabytes take a while to unlink: the controller does not wait for it.
+                let dirs = dirs.clone();
+                let of_job = waiting.clone();
+                // Unlinking many gigabytes is slow, and the controller must not wait for it.
                 looking.offload(Pool::Flush, move || remove_due(&dirs, &of_job, now)).await;
                 let next = {
-                    let mut waiting = waiting.lock().expect("nothing panics in here");
+                    let mut waiting = waiting.lock().expect("the deletion queue lock is not poisoned");
                     let next = waiting.all.iter().map(|(due, _)| *due).min();
                     waiting.has_task = next.is_some();
                     next
@@ -57,13 +62,14 @@ impl Deletions {
 fn remove_due(dirs: &LogDirs, waiting: &Mutex<Waiting>, now: MonoMs) {
     let short_of_room = dirs.short_of_room();
     let due: Vec<_> = {
-        let mut waiting = waiting.lock().expect("nothing panics in here");
+        let mut waiting = waiting.lock().expect("the deletion queue lock is not poisoned");
         let is_due = |(due, one): &mut (MonoMs, Marked)| *due <= now || short_of_room.contains(&one.place());
         waiting.all.extract_if(.., is_due).collect()
     };
     for (_, one) in due {
         if let Err(error) = dirs.remove_marked(&one) {
-            tracing::warn!(%error, "cannot remove a deleted partition's files; the next start tries again");
+            tracing::warn!(%error, "failed to remove the files of a deleted partition; the removal is retried at the next \
+                 start");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Why the metadata log cannot be used, and why a controller gives no answer.
+//! Errors of the metadata log and of calls to the controller.
 
 use std::path::{Path, PathBuf};
 
@@ -11,106 +11,108 @@ use klamm_log::{AppendError, LogError};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::wire::EncodeError;
 
-/// Why the metadata log cannot be used.
+/// An error that makes the metadata log unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataError {
-    /// Its files.
+    /// An operation on the log's files failed.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// A write was refused.
+    /// An append failed.
     #[error("cannot write the metadata log: {0}")]
     Append(#[from] AppendError),
-    /// It holds what this version does not know.
-    #[error("{}: {source}; start the version that wrote it, or a newer one", path.display())]
+    /// The log contains a record that this version does not understand.
+    #[error("{}: {source}; run the version that wrote this log, or a newer one", path.display())]
     Unknown {
         /// The log's directory.
         path: PathBuf,
-        /// What it holds.
+        /// The decoding error.
         source: BatchDecodeError,
     },
-    /// No snapshot can be read that the log reaches back to.
+    /// No readable snapshot reaches the start of the log.
     #[error("{}: {source}", path.display())]
     Snapshot {
-        /// The file.
+        /// The snapshot file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason why the snapshot is invalid.
         source: CheckpointError,
     },
-    /// `quorum-state` cannot be read.
+    /// The `quorum-state` file cannot be parsed.
     #[error("{}: {source}", path.display())]
     QuorumState {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         source: QuorumStateError,
     },
-    /// It describes a cluster that this build does not lead.
+    /// The log describes a cluster that this build cannot lead.
     #[error("{}: {source}", path.display())]
     Refused {
         /// The log's directory.
         path: PathBuf,
-        /// Why.
+        /// The reason why the cluster is not supported.
         source: CannotLead,
     },
-    /// An invalid batch has valid ones behind it, or records are missing: no write that broke off does that.
+    /// Valid batches follow an invalid one, or records are missing. An interrupted write causes neither.
     #[error(
-        "{} is corrupt at byte {position}: {reason}, and there are valid batches behind it; nothing was changed. \
-         Restore the directory from a copy, or, to lose what lies behind it, cut the file there \
-         (truncate -s {position}) and remove the segments that follow",
+        "{} is corrupt at byte {position}: {reason}, and valid batches follow. No files were changed. \
+         Restore the directory from a backup. To discard everything after that byte instead, \
+         truncate the file (truncate -s {position}) and remove all later segments",
         path.display()
     )]
     Corrupt {
-        /// The segment.
+        /// The segment file.
         path: PathBuf,
-        /// Where.
+        /// The byte position of the corruption.
         position: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
     },
-    /// The log begins behind what any snapshot stands for.
-    #[error("{} begins at offset {first}, and no snapshot beside it reaches that far; restore the directory from a copy", path.display())]
+    /// The log starts after the end of every snapshot.
+    #[error("{} starts at offset {first}, but no snapshot in that directory covers the earlier offsets; \
+         restore the directory from a backup", path.display())]
     Gap {
         /// The log's directory.
         path: PathBuf,
-        /// Where its first segment begins.
+        /// The base offset of the first segment.
         first: Offset,
     },
-    /// The quorum was rebuilt from an older copy of the log than this node has.
+    /// The quorum was rebuilt from a copy of the log that is older than this node's.
     #[error(
-        "{} ends at offset {end}, but the quorum at {leader} was rebuilt from a copy that ended at offset {rebuilt_at}. \
-         Following it could erase records, so this node's files were left as they are. Stop all nodes, and run `klamm \
-         quorum recover --from` with a copy of this directory. To give up the later changes instead, remove this directory",
+        "{} ends at offset {end}, but the quorum at {leader} was rebuilt from a copy that ended at \
+         offset {rebuilt_at}. Following that quorum could erase records, so this node's files were \
+         not changed. Stop all nodes and run `klamm quorum recover --from` with a copy of this \
+         directory. To discard the later changes instead, remove this directory",
         path.display()
     )]
     AheadOfRecovery {
         /// The log's directory.
         path: PathBuf,
-        /// The end of that log.
+        /// The end offset of this node's log.
         end: Offset,
         /// The leader's address.
         leader: String,
-        /// The end of the copy from which the quorum was rebuilt.
+        /// The end offset of the copy from which the quorum was rebuilt.
         rebuilt_at: Offset,
     },
-    /// The quorum's leader has another log under the same cluster id.
+    /// The quorum leader has an unrelated log with the same cluster id.
     #[error(
-        "{} is a copy of the metadata history {own}, but the controller at {leader} leads the history {theirs}, so the \
-         cluster was created again under the same id, or was rebuilt. This node's files were left as they are. To \
-         restore the old cluster from them, see `klamm quorum recover --help`; to join the new one, empty this node's \
-         directories",
+        "{} is a copy of the metadata history {own}, but the controller at {leader} leads the history \
+         {theirs}. The cluster was recreated with the same id, or was rebuilt. This node's files \
+         were not changed. To restore the old cluster from them, see `klamm quorum recover --help`. \
+         To join the new cluster, empty this node's directories",
         path.display()
     )]
     OtherHistory {
         /// The log's directory.
         path: PathBuf,
-        /// The id of that log.
+        /// The history id of this node's log.
         own: HistoryId,
         /// The leader's address.
         leader: String,
-        /// The id of the leader's log.
+        /// The history id of the leader's log.
         theirs: HistoryId,
     },
-    /// A record that this metadata version cannot carry.
+    /// A record cannot be encoded at the current metadata version.
     #[error("cannot encode a metadata record: {0}")]
     Encode(#[from] EncodeError),
     /// The disk was full, and nothing was written.
@@ -121,25 +123,25 @@ pub enum MetadataError {
     Gone,
 }
 
-/// Why a controller gives no answer.
+/// The reason why a call to the controller produced no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unanswered {
-    /// What was decided found no room; nothing has changed.
-    #[error("the metadata log has no room")]
+    /// There was no disk space for the command's records. Nothing has changed.
+    #[error("the metadata log is out of disk space")]
     NoRoom,
-    /// Its log takes nothing from it any more. What it was asked last may have happened.
-    #[error("the controller does not lead the metadata log")]
+    /// The controller can no longer write to the metadata log. The command may have taken effect.
+    #[error("the controller is not the leader of the metadata log")]
     NotController,
-    /// It may happen all the same.
-    #[error("the controller has not answered in time")]
+    /// The call timed out. The command may still take effect.
+    #[error("the request to the controller timed out")]
     TimedOut,
-    /// It, or this broker, has stopped.
+    /// The controller or this broker has stopped.
     #[error("the controller has stopped")]
     Stopped,
 }
 
 impl MetadataError {
-    /// What its files said, if it was them.
+    /// Returns the underlying storage error, if there is one.
     pub(super) fn of_files(&self) -> Option<&LogError> {
         match self {
             Self::Log(error) => Some(error),
@@ -148,7 +150,7 @@ impl MetadataError {
         }
     }
 
-    /// True if there was no room on the disk.
+    /// Returns whether the error was caused by a full disk.
     pub(crate) fn is_full(&self) -> bool {
         match self {
             Self::Log(error) => error.is_full(),

@@ -1,6 +1,7 @@
-//! Follows the metadata log: committed records become an image, and this broker does what the image says.
+//! The task that applies each committed metadata image to this broker.
 //!
-//! Whoever committed them: it knows no controller. What came meanwhile is followed in one step.
+//! The follower does not depend on which controller committed the records. Changes that accumulate while it
+//! is busy are applied in one step.
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::Offset;
@@ -10,31 +11,31 @@ use super::applier::Applier;
 use super::observed::Observed;
 use klamm_host::Host;
 
-/// What the follower has reached, and a way to wake it.
+/// A handle for observing the follower's progress and for waking it.
 #[derive(Clone)]
 pub(crate) struct FollowerHandle {
-    /// Below it everything is followed.
+    /// All records below this offset have been applied.
     followed: watch::Receiver<Offset>,
     reopenings: mpsc::Sender<oneshot::Sender<()>>,
 }
 
-/// The follower's task has ended.
+/// The error returned when the follower task has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FollowerGone;
 
 impl FollowerHandle {
-    /// Below it everything is followed.
+    /// Returns the offset below which all records have been applied.
     pub(crate) fn followed(&self) -> Offset {
         *self.followed.borrow()
     }
 
-    /// Returns once this broker follows everything below `offset`.
+    /// Waits until this broker has applied all records below `offset`.
     pub(super) async fn reached(&self, offset: Offset) -> Result<(), FollowerGone> {
         let mut followed = self.followed.clone();
         followed.wait_for(|followed| *followed >= offset).await.map(drop).map_err(|_| FollowerGone)
     }
 
-    /// Returns once `holds` is true. It is checked whenever more metadata has been applied.
+    /// Waits until `condition` is true. It is checked whenever more metadata has been applied.
     pub(crate) async fn wait_for(&self, holds: impl Fn() -> bool) {
         if self.followed.clone().wait_for(|_| holds()).await.is_err() {
             // The metadata log has failed, which ends the process.
@@ -42,10 +43,11 @@ impl FollowerHandle {
         }
     }
 
-    /// Returns once the partitions are open that [`LogDirs::reopen`](klamm_storage::log_dirs::LogDirs::reopen) names.
+    /// Reopens the partitions passed to [`LogDirs::reopen`](klamm_storage::log_dirs::LogDirs::reopen), and
+    /// waits until they are open.
     pub(crate) async fn reopen(&self) {
         let (asker, done) = oneshot::channel();
-        // Without a follower the broker stops, or reports itself not ready.
+        // If the follower has stopped, the broker is shutting down or reports that it is not ready.
         if self.reopenings.send(asker).await.is_ok() {
             let _ = done.await;
         }
@@ -56,7 +58,8 @@ impl FollowerHandle {
     }
 }
 
-/// Makes this broker follow what an observer sees, from `image` on, which `applier` follows already. Ends with the observer.
+/// Spawns the follower task, which applies the images from `observed`. `applier` must already have applied
+/// `image`. The task ends when the sender of `observed` is dropped.
 pub(crate) fn follow_observer<H: Host>(
     host: &H,
     applier: Applier<H>,
@@ -65,7 +68,7 @@ pub(crate) fn follow_observer<H: Host>(
 ) -> FollowerHandle {
     let (reached, followed) = watch::channel(image.next_offset());
     let (reopenings, mut to_reopen) = mpsc::channel::<oneshot::Sender<()>>(1);
-    // What came while the partitions were opened is news.
+    // Pick up any change that arrived while the partitions were being opened.
     observed.mark_changed();
     host.spawn("metadata follower", async move {
         loop {

@@ -1,8 +1,8 @@
-//! Keeps a node from following a metadata log other than the one that it has a copy of.
+//! Prevents a node from following a metadata log other than the one that it has a copy of.
 //!
-//! The leader puts its log's [`HistoryId`] into every fetch response. A node is bound to an id once it has seen the id
-//! committed, and remembers that in a file beside the log. Leaders that run Kafka or an earlier release of Klamm send no id,
-//! and are not checked.
+//! The leader puts its log's [`HistoryId`] into every fetch response. A node is bound to an id once it has
+//! seen the id committed, and stores it in a file next to the log. Leaders that run Kafka or an earlier
+//! release of Klamm send no id, and are not checked.
 
 use std::path::Path;
 
@@ -17,31 +17,32 @@ use klamm_protocol::messages::fetch::{
 
 use super::error::{MetadataError, io_error};
 
-/// The file's name. Kafka ignores it.
+/// The name of the file that stores the id. Kafka ignores this file.
 pub(super) const HISTORY_ID: &str = "history-id";
 const FILE_BYTES_MAX: u64 = 64;
-/// Sent by a leader whose log has no id yet. The id travels in `last_stable_offset`, and the ancestors in
-/// `aborted_transactions`; KRaft uses neither.
+/// The value sent by a leader whose log has no id yet. The id is carried in `last_stable_offset` and the
+/// ancestors in `aborted_transactions`, because KRaft uses neither field.
 const NO_ID_YET: i64 = 0;
 
 /// How a response relates to the log that this node is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lineage {
-    /// It comes from the same log, or does not say.
+    /// The response comes from the same log, or carries no id.
     Compatible,
-    /// It comes from a leader whose log has no id yet, which therefore lacks a committed record.
+    /// The response comes from a leader whose log has no id yet, and therefore lacks a committed record.
     Unidentified,
-    /// It comes from a quorum that was rebuilt from a copy of this node's log. That copy ended at this offset.
+    /// The response comes from a quorum that was rebuilt from a copy of this node's log. The copy ended at
+    /// this offset.
     RebuiltAt(Offset),
-    /// It comes from the leader of the log with this id.
+    /// The response comes from the leader of an unrelated log with this id.
     Foreign(HistoryId),
 }
 
-/// The id that the log in `dir` is bound to.
+/// Reads the id that the log in `dir` is bound to.
 pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<HistoryId>, MetadataError> {
     let path = dir.join(HISTORY_ID);
     match disk.read_file(&path, FILE_BYTES_MAX) {
-        // A damaged file is written again from the log.
+        // A corrupt file is ignored, and is later rewritten from the log.
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).parse().ok()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(io_error("read", &path, source).into()),
@@ -56,7 +57,7 @@ pub(super) fn write(disk: &dyn Disk, dir: &Path, id: HistoryId) -> Result<(), Me
         .map_err(|source| io_error("write", &path, source))?)
 }
 
-/// Puts the id and the ancestors of a leader's log into its response to a fetch.
+/// Adds the id and the ancestors of the leader's log to a fetch response.
 pub(super) fn stamp(response: &mut FetchResponse, id: Option<HistoryId>, ancestors: &[Ancestor]) {
     let entry = |ancestor: &Ancestor| AbortedTransaction {
         producer_id: ancestor.id.number(),
@@ -70,7 +71,8 @@ pub(super) fn stamp(response: &mut FetchResponse, id: Option<HistoryId>, ancesto
     }
 }
 
-/// A fetch that changes nothing. The leader rejects its epoch, but stamps the response like any other.
+/// Returns a fetch request that has no side effects. The leader rejects its epoch, but still adds its history
+/// id to the response.
 pub(crate) fn probe() -> FetchRequest {
     let partitions = vec![FetchPartition { current_leader_epoch: 0, ..Default::default() }];
     let topic = FetchTopic { topic: METADATA_TOPIC.into(), topic_id: METADATA_TOPIC_ID.0, partitions };

@@ -1,14 +1,19 @@
-//! Reads the metadata log at start, before anything is written.
+//! Reads and validates the metadata log at startup, before anything is written.
 //!
-//! Snapshot, segments, `quorum-state`, and what formatting left for the first leader to write: what they say
-//! together, or why this build must not touch them. A single node opens its log only after this check.
+//! The inputs are the snapshot, the segments, `quorum-state`, and the bootstrap records that formatting left
+//! for the first leader. The result is their combined state, or the reason why this build must not modify
+//! them. A standalone node opens its log only after this check.
 //!
-//! Kafka 4.4 leaves its bootstrap records in the first snapshot, earlier ones in `bootstrap.checkpoint`. In
-//! neither are they state: Kafka believes them only once they stand in the log.
+//! Kafka 4.4 stores the bootstrap records in the first snapshot, and earlier releases store them in
+//! `bootstrap.checkpoint`. In both cases Kafka treats them as state only after they have been written to the
+//! log.
 //!
-//! **Invariants:** nothing is written. A torn tail, which a write that broke off leaves, ends the
-//! log; an invalid batch with a valid one behind it, a gap in the offsets, or a record that is not
-//! known ends the start.
+//! **Invariants:**
+//!
+//! - This module writes nothing.
+//! - A torn tail, as left by an interrupted write, marks the end of the log.
+//! - Startup fails on an invalid batch that is followed by a valid one, on a gap in the offsets, and on an
+//!   unknown record.
 
 use std::path::{Path, PathBuf};
 
@@ -32,35 +37,35 @@ use klamm_protocol::records::ScanError;
 use super::error::{MetadataError, io_error};
 use super::snapshots::{names, newest_checkpoint, read_checkpoint};
 
-/// `quorum-state` has a few fields and one for each voter.
+/// The size limit for `quorum-state`, which has a few fields and one entry per voter.
 const QUORUM_STATE_BYTES_MAX: u64 = 64 << 10;
-/// One read of the log; a larger batch is read alone.
+/// The size of one read from the log. A larger batch is read on its own.
 const READ_BYTES: u64 = 1 << 20;
-/// Digits of a segment's name.
+/// The number of digits in a segment's file name.
 const NAME_DIGITS: usize = 20;
 
-/// What the directory says, and how far it goes.
+/// The state found in a metadata log directory.
 pub(crate) struct Inspected {
     dir: PathBuf,
-    /// Snapshot and log.
+    /// The state after replaying the snapshot and the log.
     replay: Replay,
     pub(super) quorum: Quorum,
     quorum_state: Option<QuorumState>,
-    /// The snapshot's end.
+    /// The end offset of the snapshot.
     start: Offset,
-    /// The log's.
+    /// The log end offset.
     pub(super) end: Offset,
-    /// The latest that anything names.
+    /// The highest epoch in the snapshot, the log or `quorum-state`.
     pub(super) epoch: LeaderEpoch,
     pub(crate) has_torn_tail: bool,
-    /// Nobody has formatted this directory.
+    /// Whether the directory has never been formatted.
     pub(crate) is_new: bool,
-    /// What formatting left for the first leader, if no leader has written it yet.
+    /// The bootstrap records from formatting, if no leader has written them to the log yet.
     bootstrap: Option<Vec<MetadataRecord>>,
 }
 
 impl Inspected {
-    /// Reads the log in `dir`; `own` is who would lead it.
+    /// Reads the log in `dir`, and checks that `local_voter` can lead it.
     pub(crate) fn read(
         disk: &dyn Disk,
         dir: PathBuf,
@@ -74,7 +79,7 @@ impl Inspected {
         Ok(this)
     }
 
-    /// The same for who does not mean to lead.
+    /// Reads the log in `dir` without checking that this node can lead it.
     pub(crate) fn look(disk: &dyn Disk, dir: PathBuf) -> Result<Self, MetadataError> {
         let (found, unreadable) = newest_checkpoint(disk, &dir)?;
         let has_checkpoint = found.is_some();
@@ -103,10 +108,11 @@ impl Inspected {
         if let Some(QuorumForm::Static { voters, .. }) = this.quorum_state.as_ref().map(|state| &state.form)
             && !this.quorum.is_dynamic()
         {
-            // Written at each start, before the leader's own record of them.
+            // `quorum-state` is written at every start, before the leader records the voters in the log.
             this.quorum.electorate.clone_from(voters);
         }
-        // Releases that took the first snapshot's records for state left them out of a log that goes on.
+        // Some releases treated the first snapshot's records as state and never wrote them to the log, so
+        // even a non-empty log may lack them.
         if !formatted.is_empty() && !this.image().features().contains_key(METADATA_VERSION) {
             this.bootstrap = Some(formatted);
         } else if this.image().is_empty() {
@@ -119,7 +125,8 @@ impl Inspected {
         Ok(this)
     }
 
-    /// What the log makes of the cluster; a transaction that is open here will be aborted.
+    /// Returns the metadata image of the log. It excludes an open metadata transaction, which will be
+    /// aborted.
     pub(crate) fn image(&self) -> &MetadataImage {
         self.replay.stable_image()
     }
@@ -141,7 +148,8 @@ impl Inspected {
             .map_err(|source| MetadataError::Refused { path: self.dir.clone(), source })
     }
 
-    /// `unreadable` is why the newest snapshot was not used.
+    /// Replays the segments. `snapshot_error` is the reason why the newest snapshot could not be used, if
+    /// any.
     fn read_segments(
         &mut self,
         disk: &dyn Disk,
@@ -160,10 +168,10 @@ impl Inspected {
                 continue;
             }
             let file = disk.open(path, OpenMode::Read).map_err(|source| io_error("open", path, source))?;
-            let len = file.len().map_err(|source| io_error("look at", path, source))?;
+            let len = file.len().map_err(|source| io_error("stat", path, source))?;
             let corrupt = |position, reason| MetadataError::Corrupt { path: path.clone(), position, reason };
             if *base != next && *base > self.start {
-                return Err(corrupt(0, format!("it begins at offset {base} where {next} must follow")));
+                return Err(corrupt(0, format!("the segment starts at offset {base} instead of {next}")));
             }
             next = *base;
             let Some(fault) = self.read_segment(path, &*file, len, &mut next)? else { continue };
@@ -183,7 +191,8 @@ impl Inspected {
         Ok(())
     }
 
-    /// Takes in a segment from the offset `next` on, which it moves; what no batch can be read from ends it.
+    /// Replays a segment that starts at `next_offset`, and advances that offset. Stops at the first invalid
+    /// batch and returns it.
     fn read_segment(
         &mut self,
         path: &Path,
@@ -205,7 +214,7 @@ impl Inspected {
             for batch in decode_batches(&region) {
                 let batch = match batch {
                     Ok(batch) => batch,
-                    // The chunk ends within this batch, not the file: the next one begins with it.
+                    // The batch crosses the end of the chunk, not of the file. Start the next chunk with it.
                     Err(BatchDecodeError::Scan(ScanError::Torn { needed_bytes, .. }))
                         if needed_bytes as u64 <= len - position && (region.len() as u64) < left =>
                     {
@@ -220,8 +229,10 @@ impl Inspected {
                     Err(source) => return Err(MetadataError::Unknown { path: path.to_owned(), source }),
                 };
                 if batch.base_offset != *next {
-                    let reason = format!("offset {} where {next} must follow", batch.base_offset);
-                    // The checksum does not cover the offset: where its bytes were not written it is too small.
+                    let reason =
+                        format!("the batch starts at offset {} instead of {next}", batch.base_offset);
+                    // The checksum does not cover the base offset. If a torn write left its bytes unwritten,
+                    // the offset is too small.
                     if batch.base_offset < *next {
                         return Ok(Some(Fault { position, reason }));
                     }
@@ -231,9 +242,9 @@ impl Inspected {
                 *next = batch.end_offset;
                 self.take_in(&batch);
             }
-            // A file that shrinks is not ours alone.
+            // No progress means that the file has shrunk, so another process must have modified it.
             if position == before && read_bytes == READ_BYTES {
-                let reason = "the file ends early".to_owned();
+                let reason = "unexpected end of file".to_owned();
                 return Ok(Some(Fault { position, reason }));
             }
         }
@@ -260,7 +271,7 @@ impl Inspected {
     }
 }
 
-/// Where a segment cannot be read any further.
+/// The position at which a segment becomes unreadable, and the reason.
 struct Fault {
     position: u64,
     reason: String,
@@ -273,7 +284,7 @@ fn reason(error: &BatchDecodeError) -> String {
     }
 }
 
-/// The segments' base offsets and files, rising.
+/// Returns the base offsets and paths of the segments, in ascending order.
 fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, PathBuf)>, MetadataError> {
     let mut found: Vec<_> = names(disk, dir)?
         .into_iter()
@@ -288,13 +299,13 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, PathBuf)>, Metad
     Ok(found)
 }
 
-/// It lies beside the metadata log's directory, not in it.
+/// Reads `bootstrap.checkpoint`, which is in the parent of the metadata log's directory.
 pub(super) fn read_bootstrap(
     disk: &dyn Disk,
     dir: &Path,
 ) -> Result<Option<Vec<MetadataRecord>>, MetadataError> {
     let path = dir.parent().unwrap_or(dir).join(BOOTSTRAP_CHECKPOINT);
-    if !disk.exists(&path).map_err(|source| io_error("look at", &path, source))? {
+    if !disk.exists(&path).map_err(|source| io_error("stat", &path, source))? {
         return Ok(None);
     }
     match read_checkpoint(disk, &path)? {

@@ -1,11 +1,15 @@
-//! The queue of records between the controller, which decides them, and the task that writes them.
+//! The queue of records between the controller, which produces them, and the task that writes them.
 //!
-//! The controller appends the records of each decision here. [`super::member`] writes everything that has accumulated with
-//! one flush, and reports back how far the log is committed.
+//! The controller appends the records of each decision here. [`super::member`] writes everything that has
+//! accumulated with one flush, and reports back how far the log is committed.
 //!
-//! **Invariants:** records are committed in the order decided, those of one decision together. After a failed write
-//! nothing more is taken: what is on disk is no longer known. Only a full disk that took nothing is no such failure: all
-//! that is not committed is refused, and nothing is taken until the controller has gone back to what is.
+//! **Invariants:**
+//!
+//! - Records are committed in the order in which they were decided, and the records of one decision are
+//!   committed together.
+//! - After a failed write the log accepts no more proposals, because the state on disk is unknown.
+//! - The exception is a full disk to which nothing was written. All uncommitted proposals are then rejected,
+//!   and no new ones are accepted until the controller has rolled back to the committed state.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -14,7 +18,7 @@ use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::ids::Offset;
 use tokio::sync::Notify;
 
-/// The log as the controller sees it.
+/// The controller's view of the metadata log.
 #[derive(Clone)]
 pub(super) struct MetadataLog {
     shared: Arc<Shared>,
@@ -22,35 +26,36 @@ pub(super) struct MetadataLog {
 
 struct Shared {
     state: Mutex<State>,
-    /// There is something to write.
+    /// Signals that there are records to write.
     work: Notify,
-    /// More is committed, or nothing that is not will be.
+    /// Signals that more records are committed, or that the uncommitted ones never will be.
     settled: Notify,
 }
 
 struct State {
-    /// Whether it takes decisions.
+    /// Whether the log accepts proposals.
     standing: Result<(), NotTaken>,
     committed: Offset,
-    /// Behind everything decided.
+    /// The offset after the last proposed record.
     end: Offset,
-    /// What the next round writes.
+    /// The records for the next write, grouped by decision.
     decided: Vec<Vec<MetadataRecord>>,
-    /// In whose formats.
+    /// The metadata version with which to encode the pending records.
     version: MetadataVersion,
 }
 
-/// Why the log takes no decisions.
+/// The reason why the log rejects proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NotTaken {
-    /// It had no room. It takes some again once the controller has gone back to what is committed.
+    /// The disk was full. The log accepts proposals again once the controller has rolled back to the
+    /// committed state.
     Full,
     /// A write failed, or this node is no longer the leader.
     Ended,
 }
 
 impl MetadataLog {
-    /// The log that ends at `end`; everything below is committed.
+    /// Creates the queue for a log that ends at `end` and is fully committed.
     pub(super) fn new(end: Offset) -> Self {
         let state = State {
             standing: Ok(()),
@@ -63,8 +68,10 @@ impl MetadataLog {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Takes a decision. `decide` is told the offset of its first record; nothing comes between. Returns the offset
-    /// behind the last one. Written with the next round, which [`MetadataLog::write`] begins.
+    /// Queues the records of one decision, and returns the offset after the last one.
+    ///
+    /// `decide` receives the offset of its first record, and runs under the lock so that no other record can
+    /// take that offset. The records are written after the next call to [`Self::request_write`].
     pub(super) fn propose(
         &self,
         decide: impl FnOnce(Offset) -> (Vec<MetadataRecord>, MetadataVersion),
@@ -80,23 +87,24 @@ impl MetadataLog {
         Ok(state.end)
     }
 
-    /// Has what was decided written: one flush for all of it.
+    /// Wakes the writer, which writes all pending records with one flush.
     pub(super) fn write(&self) {
         self.shared.work.notify_one();
     }
 
-    /// Returns when [`MetadataLog::progress`] may have changed since it last returned.
+    /// Waits until [`Self::progress`] may have changed since this method last returned.
     pub(super) async fn settled(&self) {
         self.shared.settled.notified().await;
     }
 
-    /// Everything below this offset is committed; if the log takes no decisions, nothing above it will be.
+    /// Returns the offset below which all records are committed, and whether the log accepts proposals. If it
+    /// does not, no record from that offset on will be committed.
     pub(super) fn progress(&self) -> (Offset, Result<(), NotTaken>) {
         let state = self.state();
         (state.committed, state.standing)
     }
 
-    /// The controller has gone back to what is committed.
+    /// Accepts proposals again. The controller must have rolled back to the committed state.
     pub(super) fn resume(&self) {
         self.state().standing = Ok(());
     }
@@ -105,7 +113,8 @@ impl MetadataLog {
         self.progress().1 == Err(NotTaken::Ended)
     }
 
-    /// Ends the log at once: somebody else leads it, and what is not committed may never be.
+    /// Closes the log immediately, because another node takes over. Uncommitted records may never be
+    /// committed.
     pub(super) fn abandon(&self) {
         // This also runs while a panic unwinds, when the lock may be poisoned.
         if let Ok(mut state) = self.shared.state.lock() {
@@ -116,33 +125,38 @@ impl MetadataLog {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().expect("a decision that panics ends the log")
+        self.shared
+            .state
+            .lock()
+            .expect("the lock is poisoned only if a decision panicked, which closes the log")
     }
 
-    /// What is decided and not written, in whose formats to write it, and where it begins.
+    /// Takes the unwritten records. Also returns the metadata version with which to encode them, and the
+    /// committed offset.
     pub(super) fn take_decided(&self) -> (Vec<Vec<MetadataRecord>>, MetadataVersion, Offset) {
         let mut state = self.state();
         (std::mem::take(&mut state.decided), state.version, state.committed)
     }
 
-    /// The same as it is before `count` records that no decision made: the next one begins behind those.
+    /// Like [`Self::take_pending`], but also reserves the next `count` offsets for records that do not come
+    /// from a decision. The next decision starts after them.
     pub(super) fn take_decided_before(&self, count: usize) -> (Vec<Vec<MetadataRecord>>, MetadataVersion) {
         let mut state = self.state();
         state.end = state.end.plus(count as i64);
         (std::mem::take(&mut state.decided), state.version)
     }
 
-    /// Everything below `end` is committed.
+    /// Marks all records below `end` as committed.
     pub(super) fn commit(&self, end: Offset) {
         self.settle(|state| state.committed = end);
     }
 
-    /// Returns when there may be something to write.
+    /// Waits until there may be records to write.
     pub(super) async fn decided(&self) {
         self.shared.work.notified().await;
     }
 
-    /// Drops everything that is not committed.
+    /// Rejects all uncommitted proposals because the disk is full.
     pub(super) fn refuse(&self) {
         self.settle(|state| {
             state.decided.clear();

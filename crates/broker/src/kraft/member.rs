@@ -1,10 +1,13 @@
-//! This node beside its cluster's controllers, or as one of them: one task that asks and answers, writes the metadata log,
-//! publishes the image, and has the controller decide while this node leads.
+//! The task that runs this node's member of the KRaft quorum, as an observer or as a controller.
 //!
-//! What to ask, answer and write decides [`klamm_quorum::member`]; the files are [`super::replica`]'s. Deliberately absent:
-//! what a broker does with the image, and the listener by which others ask.
+//! The task exchanges requests with other nodes, writes the metadata log and publishes the metadata image.
+//! While this node is the leader, it also runs the active controller.
 //!
-//! **Invariant:** everything is done in the order of [`Action`]s; a write that fails ends the task.
+//! The state machine in [`klamm_quorum::member`] decides what to send and write, and [`super::replica`]
+//! manages the files. This module neither applies the image to the broker nor runs the listener that receives
+//! requests from other nodes.
+//!
+//! **Invariants:** [`Action`]s are performed in order. A failed write ends the task.
 
 mod acting;
 mod asking;
@@ -43,19 +46,19 @@ use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 pub(crate) use standing::{QuorumStanding, ReplicaStanding};
 
-/// `controller.quorum.request.timeout.ms`.
+/// The default of `controller.quorum.request.timeout.ms`.
 const REQUEST_MS_MAX: u64 = 2_000;
-/// Questions of others that wait at most; more wait for room.
+/// The capacity of the queues of incoming requests and responses. Further senders wait for space.
 const QUESTIONS_MAX: usize = 1_024;
 
-/// Which log, and what this node may do with it.
+/// The location and settings of this node's metadata log.
 #[derive(Clone)]
 pub(crate) struct LogSettings {
     /// The log's directory.
     pub(crate) dir: PathBuf,
-    /// How controllers are reached.
+    /// The client identity and security settings for connections to controllers.
     pub(crate) caller: Caller,
-    /// Of its log directory.
+    /// The reserve file of the log directory.
     pub(crate) reserve: Arc<Reserve>,
     /// `metadata.log.max.record.bytes.between.snapshots`.
     pub(crate) snapshot_after_bytes: u64,
@@ -63,32 +66,34 @@ pub(crate) struct LogSettings {
     pub(crate) request_ms_max: u64,
 }
 
-/// What a controller has beyond who only observes.
+/// The settings that a controller has in addition to those of an observer.
 #[derive(Clone)]
 pub(crate) struct ControllerPart {
-    /// The voters of a quorum whose log names none.
+    /// The static voters, which apply if the log names none.
     pub(crate) voters: Vec<Voter>,
-    /// For the controller that decides while this node leads.
+    /// The settings of the active controller, which runs while this node leads.
     pub(crate) settings: ControllerSettings,
-    /// Who is there from the beginning, if this node is the first to lead.
+    /// The SCRAM users to create if this node is the cluster's first leader.
     pub(crate) first_users: Vec<ScramChange>,
-    /// Set if this controller is a single node.
+    /// Set if this controller is a standalone node.
     pub(crate) standalone: Option<Standalone>,
 }
 
-/// What a single node adds to a controller: its log is the only copy, so it has no quorum to join or to take over.
+/// The additional settings of a standalone node. Its log is the only copy, so there is no quorum to join or
+/// take over.
 #[derive(Clone)]
 pub(crate) struct Standalone {
-    /// True if the log was closed cleanly and has no torn tail, so that it opens without recovery.
+    /// Whether the log was closed cleanly and has no torn tail, so that it can be opened without recovery.
     pub(crate) was_clean: bool,
     /// Receives the error of a failed write, which may take the log directory offline.
     pub(crate) dirs: Arc<LogDirs>,
 }
 
-/// Follows the quorum that `settings` names, with its log in `dir`. Ends when nobody looks at what is published.
+/// Follows the quorum in `settings` as an observer, with the log in `dir`. The task ends when all receivers
+/// have been dropped.
 ///
 /// # Errors
-/// [`MetadataError`] if the log cannot be opened.
+/// Returns [`MetadataError`] if the log cannot be opened.
 pub async fn observe<H: Host>(
     host: &H,
     settings: ObserverSettings,
@@ -99,35 +104,36 @@ pub async fn observe<H: Host>(
     let caller = Caller::plain(format!("raft-client-{}", settings.node));
     let log = LogSettings { dir, caller, reserve, snapshot_after_bytes, request_ms_max: REQUEST_MS_MAX };
     let (member, observed) = MemberTask::open(host, observing(settings), log, None).await?;
-    let (published, closing) = (member.published.clone(), host.clone());
+    let published = member.published.clone();
+    let closing = host.clone();
     let (_, asked) = mpsc::channel(1);
     host.spawn("metadata observer", async move {
         let Ok(replica) = member.run(asked, published.closed()).await else { return };
         if let Err(error) = closing.offload(Pool::Flush, move || replica.close()).await {
-            tracing::error!(%error, "cannot close the metadata log");
+            tracing::error!(%error, "failed to close the metadata log");
         }
     });
     Ok(observed)
 }
 
-/// As who has no vote.
+/// Returns the settings of a member that does not vote.
 pub(crate) fn observing(observer: ObserverSettings) -> MemberSettings {
     MemberSettings { observer, endpoints: Vec::new(), election_timeout_ms: 0, election_backoff_ms_max: 0 }
 }
 
-/// What other nodes ask, with who waits for the answer.
+/// A request from another node, with the channel for its response.
 pub(crate) enum Asked {
-    /// A question of the protocol.
+    /// A KRaft protocol request.
     Request(Request, oneshot::Sender<Response>),
-    /// A change of the voters.
+    /// A request to change the set of voters.
     ChangeVoters(VoterChange, Changer),
-    /// How the quorum stands; `None` if another node leads it.
+    /// A request for the quorum's status. The response is `None` if this node is not the leader.
     Describe(oneshot::Sender<Option<QuorumStanding>>),
 }
 
 type Changer = oneshot::Sender<Result<(), ApiError>>;
 
-/// The task, until it is told to stop.
+/// A handle to the member task.
 pub(crate) struct MemberHandle {
     stop: oneshot::Sender<()>,
     replica: oneshot::Receiver<Result<Replica, MetadataError>>,
@@ -154,12 +160,12 @@ impl MemberHandle {
         Ok((Self { stop, replica, asked, active }, observed))
     }
 
-    /// By which other nodes' questions come in.
+    /// Returns the sender through which requests from other nodes reach the task.
     pub(crate) fn asked(&self) -> mpsc::Sender<Asked> {
         self.asked.clone()
     }
 
-    /// The controller that decides, while this node leads.
+    /// Returns a receiver for the active controller, which is set while this node leads.
     pub(crate) fn active(&self) -> watch::Receiver<Option<ActiveController>> {
         self.active.clone()
     }
@@ -171,7 +177,7 @@ impl MemberHandle {
     }
 }
 
-/// What comes of a question to another node.
+/// The result of a request to another node.
 type Answered = (QuestionId, Address, Result<Response, Missing>);
 
 struct MemberTask<H: Host> {
@@ -184,7 +190,7 @@ struct MemberTask<H: Host> {
     /// The history that this log is bound to.
     history: Option<HistoryId>,
     last_written_at: WallMs,
-    /// For the controller, if this node is one.
+    /// Set if this node is a controller.
     controller: Option<ControllerPart>,
     bootstrap: Option<Vec<MetadataRecord>>,
     active: watch::Sender<Option<ActiveController>>,
@@ -193,14 +199,14 @@ struct MemberTask<H: Host> {
     askers: BTreeMap<AskerId, oneshot::Sender<Response>>,
     changers: BTreeMap<AskerId, Changer>,
     askers_count: u64,
-    /// Whose answer was the last.
+    /// The node that sent the most recent response.
     answered_by: Option<Address>,
     trouble: Option<String>,
     told: Told,
     published: watch::Sender<Observed>,
 }
 
-/// Ends the active controller when the task ends, for whatever reason, so that no caller waits for it forever.
+/// Stops the active controller when the task ends for any reason, so that no caller waits for it forever.
 struct EndsController(watch::Receiver<Option<ActiveController>>);
 
 impl Drop for EndsController {
@@ -211,12 +217,12 @@ impl Drop for EndsController {
     }
 }
 
-/// What is done beside the disk.
+/// The output of an action that is handled on the task, after any disk work.
 enum Message {
     Ask(QuestionId, Address, Request),
     Answer(AskerId, Response),
     AnswerChange(AskerId, Result<(), ApiError>),
-    /// Of the answer that came last.
+    /// Reports a problem with the most recent response.
     Tell(String),
 }
 
@@ -227,7 +233,9 @@ impl<H: Host> MemberTask<H> {
         log: LogSettings,
         controller: Option<ControllerPart>,
     ) -> Result<(Self, watch::Receiver<Observed>), MetadataError> {
-        let (disk, now, dir) = (host.disk(), host.wall(), log.dir.clone());
+        let disk = host.disk();
+        let now = host.wall();
+        let dir = log.dir.clone();
         let is_controller = controller.is_some();
         let voters = controller.as_ref().map(|controller| controller.voters.clone());
         let standalone = controller.as_ref().and_then(|controller| controller.standalone.as_ref());
@@ -279,7 +287,7 @@ impl<H: Host> MemberTask<H> {
         Ok((task, observed))
     }
 
-    /// Until `stopped`; gives the log back, unless a write to it failed.
+    /// Runs until `stopped` completes. Returns the replica, unless the log failed.
     async fn run(
         mut self,
         mut asked: mpsc::Receiver<Asked>,
@@ -298,16 +306,17 @@ impl<H: Host> MemberTask<H> {
                     if let Some((standalone, error)) = standalone.zip(error.of_files()) {
                         standalone.dirs.note_metadata_error(error);
                     }
-                    tracing::error!(%error, "the metadata log failed: no change of the cluster is followed until a restart");
+                    tracing::error!(%error, "the metadata log failed; this node applies no metadata changes until it is \
+                         restarted");
                     published.send_modify(|observed| {
                         observed.failure = Some(format!(
-                            "the metadata log failed: {error}; look at the disk, then start again"
+                            "the metadata log failed: {error}; check the disk, then restart this node"
                         ))
                     });
                     return Err(error);
                 }
             };
-            // Who led votes for a successor before it goes.
+            // A leader that has resigned stays long enough to vote for its successor.
             let has_others = || self.published.borrow().voters.all.len() > 1;
             let is_needed = self.member.has_resigned() && has_others() && leaves_by > Some(self.host.mono());
             if leaves_by.is_some() && !is_needed {
@@ -322,45 +331,46 @@ impl<H: Host> MemberTask<H> {
                 }
             };
             event = tokio::select! { biased;
-                () = &mut stopped, if leaves_by.is_none() => {
-                    leaves_by = Some(self.host.mono().plus_ms(self.log.request_ms_max));
-                    Event::Stop
-                }
-                Some((question, from, answer)) = self.answers.1.recv() => match self.check_history(&from, answer) {
-                    Ok(answer) => self.answered(question, from, answer),
-                    Err(error) => {
-                        published.send_modify(|observed| observed.failure = Some(error.to_string()));
-                        return Err(error);
-                    }
-                },
-                Some(asked) = asked.recv() => match asked {
-                    Asked::Request(request, answer) => {
-                        self.askers_count += 1;
-                        let asker = AskerId(self.askers_count);
-                        self.askers.insert(asker, answer);
-                        Event::Asked(asker, request)
-                    }
-                    Asked::ChangeVoters(change, answer) => {
-                        self.askers_count += 1;
-                        let asker = AskerId(self.askers_count);
-                        self.changers.insert(asker, answer);
-                        Event::ChangeVoters(asker, change)
-                    }
-                    Asked::Describe(answer) => {
-                        let _ = answer.send(self.describe());
-                        Event::Woken
-                    }
-                },
-                () = decided => Event::Woken,
-                () = self.host.sleep_until(deadline) => Event::Woken,
-            };
+                            () = &mut stopped, if leaves_by.is_none() => {
+                                leaves_by = Some(self.host.mono().plus_ms(self.log.request_ms_max));
+                                Event::Stop
+                            }
+                            Some((question, from, answer)) = self.answers.1.recv() => match self.check_history(&from, answer) {
+                                Ok(answer) => self.answered(question, from, answer),
+                                Err(error) => {
+                                    published.send_modify(|observed| observed.failure = Some(error.to_string()));
+                                    return Err(error);
+                                }
+                            },
+            Some(command) = asked.recv() => match command {
+                                Asked::Request(request, answer) => {
+                                    self.askers_count += 1;
+                                    let asker = AskerId(self.askers_count);
+                                    self.askers.insert(asker, answer);
+                                    Event::Asked(asker, request)
+                                }
+                                Asked::ChangeVoters(change, answer) => {
+                                    self.askers_count += 1;
+                                    let asker = AskerId(self.askers_count);
+                                    self.changers.insert(asker, answer);
+                                    Event::ChangeVoters(asker, change)
+                                }
+                                Asked::Describe(answer) => {
+                                    let _ = answer.send(self.describe());
+                                    Event::Woken
+                                }
+                            },
+                            () = decided => Event::Woken,
+                            () = self.host.sleep_until(deadline) => Event::Woken,
+                        };
         }
     }
 
-    /// Has the core judge an event, and does what it says, until nothing follows from that.
+    /// Passes an event to the state machine and performs the resulting actions, until no further events
+    /// follow.
     async fn handle(mut self, event: Event) -> Result<Self, MetadataError> {
         self = self.write_decided().await?;
-        // Last first.
+        // This is a stack: the event pushed last is handled first.
         let mut events = vec![event];
         if self.active.borrow().as_ref().is_some_and(ActiveController::has_ended) {
             events.push(Event::Resign);
@@ -373,7 +383,8 @@ impl<H: Host> MemberTask<H> {
             let messages;
             (self, messages) = self.act(actions).await?;
             messages.into_iter().for_each(|message| self.send(message));
-            // Behind the answers: a leader's own disk and those of its followers work at the same time.
+            // Flush after sending the responses, so that the leader and its followers write to their disks in
+            // parallel.
             let facts = self.replica.facts();
             let has_to_flush = self.controller.is_some() && facts.durable_end < facts.end;
             if has_to_flush {
@@ -386,7 +397,7 @@ impl<H: Host> MemberTask<H> {
         let committed = self.replica.take_committed(self.member.committed());
         committed.iter().for_each(|batch| self.take_in(batch));
         if !self.published.borrow().voters.is_dynamic && self.replica.facts().voters.is_dynamic {
-            // Its form says which kind of quorum this is.
+            // Rewrite `quorum-state`, because its format shows whether the quorum is static or dynamic.
             self = self
                 .offload(|this| this.replica.election()?.map_or(Ok(()), |it| this.replica.persist(&it)))
                 .await?;
@@ -414,7 +425,8 @@ impl<H: Host> MemberTask<H> {
                     caller: self.log.caller.clone(),
                     cluster_id: self.cluster_id.clone(),
                 };
-                let (answers, ms_max) = (self.answers.0.clone(), self.log.request_ms_max);
+                let answers = self.answers.0.clone();
+                let ms_max = self.log.request_ms_max;
                 self.host.spawn("question", async move {
                     let answer = asking.ask(&to, request, ms_max).await;
                     let _ = answers.send((question, to, answer)).await;
@@ -441,7 +453,7 @@ impl<H: Host> MemberTask<H> {
 
     fn answered(&mut self, question: QuestionId, from: Address, answer: Result<Response, Missing>) -> Event {
         match &answer {
-            // What is wrong with it, the core says.
+            // The state machine reports any problem with the content of the response.
             Ok(_) => self.told.is_well(&from),
             Err(Missing(_, trouble)) => self.note(&from, trouble),
         }
@@ -453,12 +465,13 @@ impl<H: Host> MemberTask<H> {
         let is_news = self.told.is_news(controller, trouble);
         let trouble = format!("{}:{}: {trouble}", controller.host, controller.port);
         if is_news {
-            tracing::warn!("no metadata from {trouble}");
+            tracing::warn!("cannot fetch metadata from {trouble}");
         }
         self.trouble = Some(trouble);
     }
 
-    /// Begins to decide once everything before this epoch is known, and ends with it.
+    /// Starts the active controller once this node leads and all records of earlier epochs are committed.
+    /// Stops it when the epoch ends.
     fn follow_leadership(&mut self) {
         let active = self.active.borrow().clone();
         let committed = self.member.committed();
@@ -471,7 +484,8 @@ impl<H: Host> MemberTask<H> {
             active.log.abandon();
             self.active.send_replace(None);
         }
-        // Nobody has decided anything in this epoch: with its first record everything is committed.
+        // The controller has written nothing in this epoch yet, so the whole log is committed as soon as the
+        // epoch's first record is.
         let knows_all = self.member.watermark() == Some(self.replica.end());
         let Some((epoch, part)) = leads.filter(|_| knows_all).zip(self.controller.as_ref()) else { return };
         let controller = Controller::new(part.settings.clone(), self.replay.clone());
@@ -489,11 +503,13 @@ impl<H: Host> MemberTask<H> {
         let facts = self.replica.facts();
         let mut told = self.member.told(&facts);
         let observer = self.member.observer();
-        // Nobody can ask one that is gone, whoever led last.
+        // Do not publish a last known leader that is not responding, because requests to it would fail.
         let is_there = self.member.leads().is_some() || observer.has_leaders_answer();
-        let (epoch, leader) = (told.epoch, is_there.then_some(told.leader));
+        let epoch = told.epoch;
+        let leader = is_there.then_some(told.leader);
         told.address = told.address.filter(|_| is_there);
-        let (lag, is_caught_up) = (observer.lag(), observer.is_caught_up());
+        let lag = observer.lag();
+        let is_caught_up = observer.is_caught_up();
         if leader.is_some() && lag == 0 {
             self.trouble = None;
         }
@@ -537,9 +553,9 @@ impl<H: Host> MemberTask<H> {
         self.offload(|this| {
             let image = this.replay.stable_image().clone();
             match this.replica.write_snapshot(&image, this.last_written_at, this.host.wall()) {
-                // The log holds everything; the next start replays more of it.
+                // The log still has every record, so the next start only has to replay more of it.
                 Err(error) if this.replica.is_intact() => {
-                    tracing::warn!(%error, "cannot write a metadata snapshot")
+                    tracing::warn!(%error, "failed to write a metadata snapshot")
                 }
                 written => written?,
             }
@@ -551,7 +567,7 @@ impl<H: Host> MemberTask<H> {
 
 fn apply(replay: &mut Replay, batch: &DecodedBatch) {
     if let BatchContent::Records(records) = &batch.content {
-        // A batch may begin below the end of the snapshot.
+        // A batch may start before the end of the snapshot.
         let start = replay.image().next_offset();
         records.iter().filter(|(at, _)| *at >= start).for_each(|(at, record)| replay.apply(*at, record));
     }

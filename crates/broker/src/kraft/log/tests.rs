@@ -1,4 +1,4 @@
-//! The controller and its log without a disk: what becomes of decisions that wait.
+//! Tests of how the controller and its log handle uncommitted decisions. No disk is involved.
 
 use std::sync::Arc;
 
@@ -74,12 +74,12 @@ fn create(name: &str, validate_only: bool) -> ControllerCommand {
 }
 
 #[test]
-fn records_are_applied_where_the_log_puts_them() {
+fn records_are_applied_at_their_log_offsets() {
     sim::run(1, |sim| async move {
         let log = MetadataLog::new(FIRST);
         let mut controller = host(&sim, &log);
         drop(decide(&mut controller, ControllerCommand::Bootstrap(None)));
-        // As when the voters change.
+        // Skip two offsets, as the control records of a voter change do.
         let at = {
             let mut state = log.state();
             state.end = state.end.plus(2);
@@ -89,14 +89,14 @@ fn records_are_applied_where_the_log_puts_them() {
         assert_eq!(controller.controller().image().next_offset(), at.plus(1));
         commit(&log);
         assert_eq!(controller.settle(), Ok(()));
-        let answer = answer.try_recv().expect("is committed").expect("is answered");
+        let answer = answer.try_recv().expect("the command is committed").expect("the command succeeds");
         assert_eq!(answer.reply, ControllerReply::RegisterBroker(Ok(BrokerEpoch(at.0))));
         assert_eq!(answer.upto, at.plus(1));
     });
 }
 
 #[test]
-fn what_is_refused_is_undone_with_all_that_rests_on_it() {
+fn a_rejected_decision_is_rolled_back_with_all_later_ones() {
     sim::run(1, |sim| async move {
         let log = MetadataLog::new(FIRST);
         let mut controller = host(&sim, &log);
@@ -104,8 +104,11 @@ fn what_is_refused_is_undone_with_all_that_rests_on_it() {
         let mut registered = decide(&mut controller, register());
         commit(&log);
         assert_eq!(controller.settle(), Ok(()));
-        let registered = registered.try_recv().expect("is committed").expect("is answered");
-        let ControllerReply::RegisterBroker(Ok(epoch)) = registered.reply else { panic!("registers") };
+        let registered =
+            registered.try_recv().expect("the command is committed").expect("the command succeeds");
+        let ControllerReply::RegisterBroker(Ok(epoch)) = registered.reply else {
+            panic!("the broker registration failed")
+        };
         let identity = BrokerIdentity { node: NodeId(1), epoch };
         drop(decide(&mut controller, ControllerCommand::UnfenceBroker(identity)));
         commit(&log);
@@ -113,22 +116,22 @@ fn what_is_refused_is_undone_with_all_that_rests_on_it() {
         let committed = controller.controller().image().clone();
 
         let mut written = decide(&mut controller, create("a", false));
-        assert_eq!(log.take_decided().0.len(), 1, "is being written");
-        // Decided meanwhile, and on it: that there is one already.
+        assert_eq!(log.take_decided().0.len(), 1, "one decision is being written");
+        // This decision depends on the uncommitted one: it finds that the topic already exists.
         let mut later = decide(&mut controller, create("a", false));
         let mut read = decide(&mut controller, create("b", true));
         log.refuse();
         let mut too_late = decide(&mut controller, create("c", false));
         assert_eq!(controller.settle(), Err(NotTaken::Full));
         for answer in [&mut written, &mut later, &mut read, &mut too_late] {
-            assert_eq!(answer.try_recv().expect("is answered").err(), Some(Unanswered::NoRoom));
+            assert_eq!(answer.try_recv().expect("the command has a reply").err(), Some(Unanswered::NoRoom));
         }
         assert_eq!(*controller.controller().image(), committed);
 
         let mut again = decide(&mut controller, create("a", false));
         commit(&log);
         assert_eq!(controller.settle(), Ok(()));
-        assert!(again.try_recv().expect("is committed").is_ok());
+        assert!(again.try_recv().expect("the command is committed").is_ok());
         assert!(controller.controller().image().topic_by_name("a").is_some());
     });
 }

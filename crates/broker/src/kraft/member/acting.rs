@@ -1,4 +1,4 @@
-//! What the core's actions and the controller's decisions do to the files.
+//! Applies the state machine's actions and the controller's decisions to the log files.
 
 use klamm_cluster::metadata_log::checkpoint::CheckpointId;
 use klamm_cluster::metadata_log::control::ControlRecord;
@@ -16,7 +16,8 @@ use super::{MemberTask, Message};
 use klamm_host::{Host, Pool};
 
 impl<H: Host> MemberTask<H> {
-    /// Writes what this node's controller has decided. Where the disk is full the controller ends, for another node to lead.
+    /// Writes the active controller's pending records. If the disk is full, the controller stops so that
+    /// another node can lead.
     pub(super) async fn write_decided(self) -> Result<Self, MetadataError> {
         let active = self.active.borrow().clone();
         let Some(ActiveController { log, epoch, .. }) = active else { return Ok(self) };
@@ -26,7 +27,7 @@ impl<H: Host> MemberTask<H> {
         }
         self.offload(move |this| match this.replica.write(epoch, &decisions, version, this.host.wall()) {
             Err(error) if error.is_full() && this.replica.is_intact() => {
-                tracing::error!(%error, "this controller can decide nothing: the disk is full. Make room there");
+                tracing::error!(%error, "this controller cannot write metadata because the disk is full; free some disk space");
                 let is_alone = this.replica.facts().voters.all.len() == 1;
                 if is_alone && this.replica.end() == committed { log.refuse() } else { log.abandon() }
                 Ok(())
@@ -36,7 +37,8 @@ impl<H: Host> MemberTask<H> {
         .await
     }
 
-    /// Decisions know their offsets: those that are made go first.
+    /// Writes control records. Pending decisions are written first, because their offsets are already
+    /// assigned.
     fn write_between_decisions(
         &mut self,
         epoch: LeaderEpoch,
@@ -51,7 +53,7 @@ impl<H: Host> MemberTask<H> {
         self.replica.write_control(epoch, records, now)
     }
 
-    /// Does what touches the disk, in order; the rest may follow behind.
+    /// Performs the actions that access the disk, in order. Returns the messages to send afterwards.
     pub(super) async fn act(self, actions: Vec<Action>) -> Result<(Self, Vec<Message>), MetadataError> {
         let is_disks = |action: &Action| match action {
             Action::AnswerRecords(_, _, from, _) => *from < self.replica.end(),
@@ -71,7 +73,7 @@ impl<H: Host> MemberTask<H> {
             match action {
                 Action::Persist(election) => self.replica.persist(&election)?,
                 Action::Joined => self.replica.join()?,
-                Action::Change(change) => self.change(change)?,
+                Action::Change(change) => self.apply_change(change)?,
                 Action::Lead(epoch, records) => {
                     self.replica.write_control(epoch, &records, self.host.wall())?
                 }
@@ -92,18 +94,18 @@ impl<H: Host> MemberTask<H> {
         Ok((self, messages))
     }
 
-    fn change(&mut self, change: Change) -> Result<(), MetadataError> {
+    fn apply_change(&mut self, change: Change) -> Result<(), MetadataError> {
         match self.replica.change(change, self.host.wall()) {
             Ok(None) => {}
             Ok(Some(image)) => self.replay = Replay::from_image(image),
-            // It lies beside the log, which is as it was.
+            // The snapshot is a separate file, so the log is unchanged.
             Err(error @ MetadataError::Snapshot { .. }) => {
-                tracing::warn!(%error, "a snapshot that was fetched cannot be read; asking for another");
+                tracing::warn!(%error, "a fetched metadata snapshot is unreadable; fetching it again");
                 self.member.log_refused(self.host.mono());
             }
             Err(error) if error.is_full() && self.replica.is_intact() => {
                 if self.told.is_full(true) {
-                    tracing::error!(%error, "no change of the cluster is followed: the disk is full. Make room there");
+                    tracing::error!(%error, "cannot apply metadata changes because the disk is full; free some disk space");
                 }
                 self.member.log_refused(self.host.mono());
                 return Ok(());
@@ -111,7 +113,7 @@ impl<H: Host> MemberTask<H> {
             Err(error) => return Err(error),
         }
         if self.told.is_full(false) {
-            tracing::warn!("changes of the cluster are followed again");
+            tracing::warn!("disk space is available again; resuming metadata changes");
         }
         if self.controller.is_some() { self.replica.flush() } else { Ok(()) }
     }
