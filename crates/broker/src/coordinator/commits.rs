@@ -1,11 +1,13 @@
-//! Answers and effects that wait until the records before them are committed.
+//! Holds responses and effects until the records that precede them are committed.
 //!
-//! The shard holds answers back under its own lock; whoever flushes the partition lets them go, from
-//! any thread, without that lock. What it deliberately does not know: the machine.
+//! They are held under a separate lock. The thread that flushes the partition, whichever it is, releases them
+//! without taking the shard's state machine. This module knows nothing about the state machine.
 //!
-//! **Invariants:** no answer leaves before everything it rests on is committed (`broker/src/simulation/groups.rs`); answers
-//! and effects leave in the order of the log's ends they wait for; after a failed append no answer leaves but as an error,
-//! and no effect at all.
+//! **Invariants:**
+//! - No response is released before all records that it depends on are committed (tested in
+//!   `simulation/groups.rs`).
+//! - Responses and effects are released in the order of the log end offsets that they wait for.
+//! - After a failed append, responses are released only as errors, and effects are not released at all.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,14 +23,14 @@ use klamm_storage::partition::AppendResult;
 use klamm_storage::partition::acks::AppendOwner;
 use klamm_storage::partition::waker::Completion;
 
-/// Where an answer goes.
+/// The channel on which a response is sent.
 pub(super) type Asker<R> = oneshot::Sender<Result<R, Unavailable>>;
 
 pub(super) struct Commits<C: Coordinator> {
     inner: Mutex<Inner<C>>,
     /// Wakes the shard's task after a failure.
     changed: Arc<Notify>,
-    /// To who performs effects.
+    /// The queue of the task that performs effects.
     effects: Arc<Effects<C::Effect>>,
 }
 
@@ -36,13 +38,13 @@ struct Inner<C: Coordinator> {
     committed: Offset,
     held: VecDeque<(Offset, Held<C>)>,
     has_failed: bool,
-    /// Something was committed since the last load.
+    /// True if anything was committed since the last load.
     has_appended: bool,
 }
 
-/// What waits.
+/// An item that waits for a commit.
 enum Held<C: Coordinator> {
-    /// With the time at which [`Commits::time_out`] first saw it.
+    /// A response, with the time at which [`CommitQueue::time_out`] first saw it.
     Answer(Asker<C::Reply>, C::Reply, Option<MonoMs>),
     Effect(C::Effect),
 }
@@ -54,7 +56,7 @@ impl<C: Coordinator> Commits<C> {
         Self { inner: Mutex::new(inner), changed, effects }
     }
 
-    /// Begins anew: everything below `end` is in the log and counts.
+    /// Resets the queue after a load. Everything below `end` is in the log and committed.
     pub(super) fn begin(&self, end: Offset) {
         let mut inner = self.locked();
         inner.committed = end;
@@ -63,7 +65,7 @@ impl<C: Coordinator> Commits<C> {
         inner.held.clear();
     }
 
-    /// Whether everything below `end` counts, and nothing that waited for it is still on its way.
+    /// Returns true if everything below `end` is committed and nothing is still waiting to be released.
     pub(super) fn is_committed(&self, end: Offset) -> bool {
         let inner = self.locked();
         inner.is_committed(end)
@@ -74,7 +76,7 @@ impl<C: Coordinator> Commits<C> {
         self.hold_any(end, Held::Answer(asker, reply, None));
     }
 
-    /// Lets `effect` be performed once the log is committed up to `end`.
+    /// Releases `effect` once the log is committed up to `end`.
     pub(super) fn hold_effect(&self, end: Offset, effect: C::Effect) {
         self.hold_any(end, Held::Effect(effect));
     }
@@ -92,21 +94,22 @@ impl<C: Coordinator> Commits<C> {
 
     fn let_go(&self, held: Held<C>) {
         match held {
-            // Whoever asked may have gone.
+            // The caller may have stopped waiting.
             Held::Answer(asker, reply, _) => drop(asker.send(Ok(reply))),
             Held::Effect(effect) => self.effects.push(effect),
         }
     }
 
-    /// What became of an append whose last record should lie before `end`.
+    /// Records the result of an append after which the log end offset should be `end`.
     pub(super) fn note(&self, end: Offset, result: &AppendResult) {
         let mut inner = self.locked();
         match result {
-            // Somebody else wrote to the partition in between.
+            // Another writer appended to the partition in between.
             Ok(placed) if placed.last_offset.plus(1) != end => {
                 tracing::error!(
                     expected = %end, found = %placed.last_offset.plus(1),
-                    "a coordinator's records are not where they should be: it loads them again"
+                    "coordinator records were appended at an unexpected offset; reloading the \
+                     coordinator"
                 );
                 inner.fail();
             }
@@ -115,7 +118,7 @@ impl<C: Coordinator> Commits<C> {
                 inner.has_appended = true;
             }
             Err(error) => {
-                tracing::warn!(%error, "a coordinator's records were not written: it loads them again");
+                tracing::warn!(%error, "failed to write coordinator records; reloading the coordinator");
                 inner.fail();
             }
         }
@@ -124,8 +127,8 @@ impl<C: Coordinator> Commits<C> {
         }
     }
 
-    /// Fails the answers that have been held for `timeout_ms`. The records and effects that they waited for stay, and take
-    /// effect if the records are committed after all.
+    /// Fails the responses that have been held for `timeout_ms`. The records and effects that they waited for
+    /// remain, and take effect if the records are committed later.
     pub(super) fn time_out(&self, now: MonoMs, timeout_ms: u64) {
         let mut inner = self.locked();
         for (end, mut held) in std::mem::take(&mut inner.held) {
@@ -141,7 +144,7 @@ impl<C: Coordinator> Commits<C> {
         }
     }
 
-    /// As after a failed append.
+    /// Fails everything that is held, as after a failed append.
     pub(super) fn fail(&self) {
         self.locked().fail();
         self.changed.notify_one();
@@ -165,7 +168,7 @@ impl<C: Coordinator> Commits<C> {
     }
 
     fn locked(&self) -> MutexGuard<'_, Inner<C>> {
-        self.inner.lock().expect("nothing panics in here")
+        self.inner.lock().expect("lock is not poisoned")
     }
 }
 
@@ -178,7 +181,8 @@ impl<C: Coordinator> Held<C> {
 }
 
 impl<C: Coordinator> Inner<C> {
-    /// Between a commit and the wake that follows it what waited is still held: nothing may overtake that.
+    /// Items remain held between a commit and the wake-up that follows it. `held` must be empty so that
+    /// nothing overtakes them.
     fn is_committed(&self, end: Offset) -> bool {
         !self.has_failed && self.committed >= end && self.held.is_empty()
     }
@@ -190,7 +194,7 @@ impl<C: Coordinator> Inner<C> {
 }
 
 impl<C: Coordinator> AppendOwner for Commits<C> {
-    /// The slot is the end that the log has behind the batch.
+    /// The completion's slot is the log end offset after the batch.
     fn leave(&self, completion: Completion) {
         self.note(Offset(completion.slot as i64), &completion.result);
     }
@@ -199,7 +203,7 @@ impl<C: Coordinator> AppendOwner for Commits<C> {
         self.release();
     }
 
-    // A coordinator's clients wait for their answers: they are the limit.
+    // No byte accounting is needed. A coordinator's clients wait for their responses, which bounds the queue.
     fn add_queued(&self, _bytes: usize) {}
 
     fn subtract_queued(&self, _bytes: usize) {}
@@ -224,13 +228,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_overtakes_what_is_let_go_but_not_gone() {
+    async fn nothing_overtakes_items_that_are_committed_but_not_yet_released() {
         let effects = Arc::new(Effects::new());
         let commits = Commits::<TransactionCoordinator>::new(Arc::default(), effects.clone());
         commits.begin(Offset(7));
         commits.hold_effect(Offset(8), TransactionEffect::WriteMarkers("first".into()));
         commits.note(Offset(8), &placed(Offset(7)));
-        assert!(!commits.is_committed(Offset(8)), "an answer would be there before what came before it");
+        assert!(!commits.is_committed(Offset(8)), "a new response would overtake the held effect");
         commits.hold_effect(Offset(8), TransactionEffect::WriteMarkers("second".into()));
         commits.wake();
         for id in ["first", "second"] {

@@ -1,7 +1,7 @@
-//! What machines want done outside their partitions, on its way to who does it.
+//! Queues the effects that state machines request outside their partitions, for the task that performs them.
 //!
-//! Bounded by what the machines remember: each wants at most one thing at a time for each of its
-//! entries, and wants it again after a load.
+//! The state machines' own state bounds the queue. Each requests at most one effect at a time for each of its
+//! entries, and requests it again after a load.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -19,14 +19,14 @@ impl<E> Effects<E> {
     }
 
     pub(super) fn push(&self, effect: E) {
-        self.queue.lock().expect("nothing panics in here").push_back(effect);
+        self.queue.lock().expect("lock is not poisoned").push_back(effect);
         self.arrived.notify_one();
     }
 
-    /// The next one, once there is one; for one task.
+    /// Waits for the next effect. Only one task may call this.
     pub(crate) async fn take(&self) -> E {
         loop {
-            if let Some(effect) = self.queue.lock().expect("nothing panics in here").pop_front() {
+            if let Some(effect) = self.queue.lock().expect("lock is not poisoned").pop_front() {
                 return effect;
             }
             self.arrived.notified().await;

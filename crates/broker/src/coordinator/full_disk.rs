@@ -1,5 +1,5 @@
-//! Appends that wait for the log's turn, and then find no room.
-#![allow(clippy::disallowed_methods, reason = "the test is about real threads")]
+//! Tests of appends that wait for the log and then find that the disk is full.
+#![allow(clippy::disallowed_methods, reason = "these tests need real threads")]
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -38,11 +38,13 @@ fn commit(offset: i64) -> GroupCommand {
 }
 
 fn marker() -> ValidatedBatch {
-    let (id, epoch) = (ProducerId(1), ProducerEpoch(0));
-    trusted_batch(BatchBuilder::end_transaction_marker(true, 1, id, epoch, 1).build()).expect("just built")
+    let id = ProducerId(1);
+    let epoch = ProducerEpoch(0);
+    trusted_batch(BatchBuilder::end_transaction_marker(true, 1, id, epoch, 1).build())
+        .expect("the marker is valid")
 }
 
-/// What a commit is answered, once the shard has loaded.
+/// Commits `offset` once the shard has loaded, and returns the response's error code.
 async fn committed(shard: &Groups, offset: i64) -> Result<i16, Unavailable> {
     loop {
         match shard.ask(commit(offset)).await {
@@ -76,9 +78,9 @@ async fn with_shard<F: Future<Output = ()>>(test: impl FnOnce(MemoryDisk, Arc<Pa
     test(disk, partition, shard).await;
 }
 
-/// The log is busy when it comes, and full when it is its turn.
+/// The log is busy when the marker arrives, and the disk is full by the time the log is free.
 #[tokio::test]
-async fn a_marker_that_waited_and_finds_no_room_costs_no_group_its_coordinator() {
+async fn a_queued_marker_that_hits_a_full_disk_does_not_reload_the_coordinator() {
     with_shard(|disk, partition, shard| async move {
         let host = RealHost::new();
         let log = partition.take_free_log();
@@ -89,15 +91,16 @@ async fn a_marker_that_waited_and_finds_no_room_costs_no_group_its_coordinator()
         partition.give_log_back(&host, log);
         assert!(matches!(ended.await, Ok(Ok(Err(_)))));
         disk.set_capacity_bytes(None);
-        // One that loads again would say so.
+        // A shard that was reloading would return `Loading`.
         assert!(shard.ask(commit(2)).await.is_ok());
     })
     .await;
 }
 
-/// Behind another append nobody can say at once that there is no room: what was decided is applied by then.
+/// An append that is queued after another one cannot fail immediately on a full disk. By the time it fails,
+/// its records have been applied.
 #[tokio::test]
-async fn a_commit_that_was_left_to_another_thread_and_fails_is_read_back_from_the_log() {
+async fn a_queued_commit_that_fails_makes_the_coordinator_reload() {
     with_shard(|disk, partition, shard| async move {
         let host = RealHost::new();
         let log = partition.take_free_log();
@@ -106,17 +109,21 @@ async fn a_commit_that_was_left_to_another_thread_and_fails_is_read_back_from_th
         tokio::task::yield_now().await;
         disk.set_capacity_bytes(Some(0));
         partition.give_log_back(&host, log);
-        assert_eq!(left.await.expect("no panic"), Err(Unavailable::Lost));
-        assert_eq!(committed(&shard, 3).await, Err(Unavailable::Lost), "there is no room, and it has loaded");
+        assert_eq!(left.await.expect("the task does not panic"), Err(Unavailable::Lost));
+        assert_eq!(
+            committed(&shard, 3).await,
+            Err(Unavailable::Lost),
+            "the shard has reloaded, but the disk is still full"
+        );
         disk.set_capacity_bytes(None);
         assert_eq!(shard.ask(commit(4)).await.map(|_| ()), Ok(()));
     })
     .await;
 }
 
-/// The log was free when it was asked about the marker, and busy when it was to be written.
+/// The log is free when the marker is validated, and busy when it is to be written.
 #[tokio::test]
-async fn a_marker_that_nobody_waits_for_any_more_leaves_the_end_where_it_was() {
+async fn a_cancelled_marker_does_not_advance_the_end_offset() {
     with_shard(|_disk, partition, shard| async move {
         let host = RealHost::new();
         let log = partition.take_free_log();
@@ -129,7 +136,7 @@ async fn a_marker_that_nobody_waits_for_any_more_leaves_the_end_where_it_was() {
             tokio::task::yield_now().await;
         }
         ended.abort();
-        assert!(ended.await.is_err(), "it waits for the log");
+        assert!(ended.await.is_err(), "the task is still waiting for the log");
         partition.give_log_back(&host, log);
         assert!(shard.ask(commit(2)).await.is_ok());
     })

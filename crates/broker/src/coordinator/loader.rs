@@ -1,9 +1,10 @@
-//! Replays a partition of an internal topic into a new machine.
+//! Replays a partition of an internal topic into a new state machine.
 //!
-//! Where it may block: every byte comes from the log, and is checked as for a reader.
+//! Loading blocks. Every byte comes from the log and is verified in the same way as for a consumer.
 //!
-//! What cannot be read does not matter where records behind it say the same keys anew: a compacted log would not have it
-//! either. What is missing beyond that it tells; whether the machine may go on without is its caller's to say.
+//! Unreadable records do not matter if later records have the same keys, because compaction would have
+//! removed them too. The loader reports any other unreadable records, and the caller decides whether the
+//! state machine may continue without them.
 
 mod damage;
 
@@ -19,10 +20,10 @@ use klamm_protocol::records::{
     BatchHeader, BatchRewriter, RecordError as BatchRecordError, Scanned, StoredBatchError, scan_batches,
 };
 
-/// What one batch may expand to.
+/// The maximum decompressed size of one batch.
 const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Why a partition cannot be loaded.
+/// The reason why a partition cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoadError {
     #[error(transparent)]
@@ -31,20 +32,20 @@ pub(super) enum LoadError {
     Io(#[from] std::io::Error),
 }
 
-/// Why records cannot be read.
+/// The reason why records cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unreadable {
     #[error(transparent)]
     Corrupt(ReadError),
-    #[error("the batch at offset {offset}: {source}")]
+    #[error("invalid batch at offset {offset}: {source}")]
     Batch { offset: Offset, source: StoredBatchError },
-    #[error("a record of the batch at offset {offset}: {source}")]
+    #[error("invalid record in the batch at offset {offset}: {source}")]
     Record { offset: Offset, source: BatchRecordError },
-    #[error("the record at offset {offset}: {source}")]
+    #[error("cannot decode the record at offset {offset}: {source}")]
     Content { offset: Offset, source: RecordError },
 }
 
-/// What a partition says, and where its log ends.
+/// The state that was replayed from a partition, and its log end offset.
 pub(super) struct Loaded<C: Coordinator> {
     pub(super) machine: C,
     pub(super) end: Offset,
@@ -52,15 +53,15 @@ pub(super) struct Loaded<C: Coordinator> {
     pub(super) missing: Vec<Missing<C::Record>>,
 }
 
-/// Records that cannot be read, and that nothing behind them has replaced.
+/// Unreadable records that no later record has replaced.
 pub(super) struct Missing<R> {
     pub(super) offset: Offset,
     pub(super) because: Unreadable,
-    /// What they are about, as tombstones; `None` if that cannot be read either.
+    /// Tombstones with the keys of the records, or `None` if the keys are also unreadable.
     pub(super) records: Option<Vec<R>>,
 }
 
-/// Replays all of `view`, about `buffer_bytes` at a time; a batch may be larger.
+/// Replays all of `view`, reading about `buffer_bytes` at a time. A single batch may be larger than that.
 pub(super) fn load<C: Coordinator + Default>(
     view: &PartitionView,
     buffer_bytes: u32,
@@ -76,7 +77,8 @@ pub(super) fn load<C: Coordinator + Default>(
             Ok(None) => break,
             Err(ReadError::Quarantined { path, range }) if range.end_offset > next => {
                 next = range.end_offset;
-                let (bytes, offset) = (damage::read(view, &path, &range)?, range.offset);
+                let bytes = damage::read(view, &path, &range)?;
+                let offset = range.offset;
                 replay.take_corrupt(bytes.as_deref(), offset, ReadError::Quarantined { path, range });
                 continue;
             }
@@ -85,13 +87,13 @@ pub(super) fn load<C: Coordinator + Default>(
         let bytes = region.read()?;
         let before = next;
         for entry in scan_batches(&bytes) {
-            // The last one may be cut: the next read begins with it.
+            // The last batch may be incomplete. The next read starts with it.
             let Ok(Scanned::Batch(batch)) = entry else { break };
             next = next.max(batch.header.next_offset());
             replay.take(&batch.header, batch.bytes);
         }
         if next == before {
-            // Entries of formats before Kafka 0.11 that no coordinator wrote.
+            // These entries use a format from before Kafka 0.11, so no coordinator wrote them.
             break;
         }
     }
@@ -149,7 +151,8 @@ impl<C: Coordinator> Replay<C> {
         }
     }
 
-    /// Takes a batch whose bytes have changed as far as one can tell what it was.
+    /// Replays a corrupt batch if it can be repaired. Otherwise records a gap, with the batch's keys if they
+    /// are readable.
     fn take_corrupt(&mut self, bytes: Option<&[u8]>, offset: Offset, because: ReadError) {
         let mended = bytes.and_then(|bytes| damage::mended(bytes, offset));
         match mended.as_deref().map(|bytes| (BatchHeader::parse(bytes), bytes)) {
@@ -162,13 +165,13 @@ impl<C: Coordinator> Replay<C> {
     }
 }
 
-/// Records that cannot be read, and what is known of them.
+/// A range of unreadable records, and what is known about them.
 struct Gap {
     offset: Offset,
     because: Unreadable,
-    /// Those that no later record has; `None` if they cannot be read.
+    /// The keys that no later record has replaced, or `None` if the keys are unreadable.
     keys: Option<BTreeSet<Vec<u8>>>,
-    /// Keys of later records that count if their transactions commit.
+    /// The keys of later records that replace these if their transactions commit.
     open: Vec<(ProducerId, Vec<u8>)>,
 }
 
@@ -177,7 +180,7 @@ impl Gap {
         Self { offset, because, keys, open: Vec::new() }
     }
 
-    /// There is a later record with `key`.
+    /// Records that a later record has `key`.
     fn replace(&mut self, key: &[u8], transaction: Option<ProducerId>) {
         let Some(keys) = self.keys.as_mut().filter(|keys| keys.contains(key)) else { return };
         match transaction {
@@ -196,7 +199,7 @@ impl Gap {
         }
     }
 
-    /// What is left of it; `None` if that is nothing.
+    /// Returns the records that are still missing, or `None` if all were replaced.
     fn missing<R: Codec>(self) -> Option<Missing<R>> {
         let Self { offset, because, keys, .. } = self;
         let decode = |key: Vec<u8>| R::decode(Some(key.into()), None).transpose();

@@ -1,18 +1,22 @@
-//! One partition of an internal topic with the machine that it is the memory of.
+//! One partition of an internal topic, together with the state machine whose records it stores.
 //!
-//! Whoever asks takes the machine, if it is free, and decides on its own thread: records are
-//! appended and applied, answers held back until they are committed. Who comes meanwhile leaves its
-//! command and goes away: nobody waits for a machine on a network worker, because an
-//! append may be slow; if the directory is known to be, machine and records go to its work queue. The shard's task loads,
-//! fires timers and loads again after a failure.
+//! A caller that finds the state machine free takes it and runs its command on its own thread. The records
+//! are appended and applied, and the responses are held until the records are committed. A caller that finds
+//! it busy queues its command and returns. An append may be slow, so no network worker ever blocks on a state
+//! machine. If the directory is known to be slow, the state machine and the records are handed to the
+//! directory's work queue. The shard's task loads the partition, fires timers and reloads after a failure.
 //!
-//! What the log refuses at once was not applied: that command alone fails. A machine of groups sets right what it did
-//! beside and goes on, one of transactions is dropped and loads again (`broker/src/simulation/full_disk.rs`). An append that
-//! fails later, on another thread, costs either (`full_disk.rs`); the more such failures in a row, the longer until the next
-//! load.
+//! Records that the log rejects immediately have not been applied, so only their command fails. The group
+//! coordinator then reverts its other changes and continues. The transaction coordinator is dropped and
+//! reloaded (tested in `simulation/full_disk.rs`). An append that fails later, on another thread, makes
+//! either kind reload (tested in `coordinator/full_disk.rs`). The delay before a reload grows with the number
+//! of consecutive failures.
 //!
-//! **Invariants:** at most one thread has the machine; records are applied in the order of the log;
-//! nothing is decided once a load is due; every asker gets an answer or [`Unavailable`].
+//! **Invariants:**
+//! - At most one thread holds the state machine.
+//! - Records are applied in log order.
+//! - No command runs once a reload is due.
+//! - Every caller gets a response or [`CoordinatorUnavailable`].
 
 mod lease;
 mod task;
@@ -36,48 +40,49 @@ use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::Partition;
 use klamm_storage::turn::{Found, Turn};
 
-/// Timers that fire in one turn.
+/// The limit on timers that fire in one go.
 const TIMERS_PER_TURN_MAX: usize = 64;
-/// Rounds that an asker does for others before a task of its own takes over.
+/// How many rounds of queued work a caller does for others before a separate task takes over.
 const ROUNDS_MAX: usize = 4;
 
 type Answer<C> = oneshot::Receiver<Result<<C as Coordinator>::Reply, Unavailable>>;
 
-/// A partition's coordinator.
+/// The coordinator for one partition.
 pub(crate) struct Shard<H: Host, C: Coordinator> {
     world: Arc<World<H, C>>,
     pub(super) partition: Arc<Partition>,
-    /// Closed while it loads, and in the end.
+    /// Closed while the shard is loading, and after it has shut down.
     turn: Turn<Box<Active<C>>, Work<C>>,
     commits: Arc<Commits<C>>,
     changed: Arc<Notify>,
-    /// When the first timer is due, in milliseconds, or sooner.
+    /// When the earliest timer is due, in milliseconds. The value may be too early, but not too late.
     timer_at_ms: AtomicU64,
-    /// There will be no other load.
+    /// True once the shard has shut down and will not load again.
     is_closed: AtomicBool,
 }
 
-/// What came of asking.
+/// The result of submitting a command.
 pub(crate) enum Asked<C: Coordinator> {
     Answered(C::Reply),
     Waits(Pending<C>),
 }
 
-/// An answer that is not there yet.
+/// A response that is not available yet.
 pub(crate) struct Pending<C: Coordinator> {
     answer: Answer<C>,
-    /// What must be committed for it.
+    /// The directory that must be committed before the response is released.
     dirty: Option<Arc<DirState>>,
 }
 
 impl<C: Coordinator> Pending<C> {
-    /// Waits, and may flush here and now.
+    /// Waits for the response. This may flush on the current thread.
     pub(crate) async fn answer<H: Host>(self, host: &H) -> Result<C::Reply, Unavailable> {
         committed(host, self.dirty, self.answer).await.unwrap_or(Err(Unavailable::Lost))
     }
 }
 
-/// What `answer` gives once `dirty` is committed, here and now or by another's round, whichever is sooner.
+/// Awaits `reply` while committing `dirty`. The commit happens on this thread or in another thread's flush
+/// round, whichever comes first.
 async fn committed<H: Host, T>(host: &H, dirty: Option<Arc<DirState>>, answer: impl Future<Output = T>) -> T {
     let commit = async {
         if let Some(dir) = dirty {
@@ -94,7 +99,7 @@ enum Work<C: Coordinator> {
     Lend(Lend<C>),
 }
 
-/// Takes the machine, or gives it back if nobody wants it any more.
+/// Takes the state machine, or returns it if the borrower has stopped waiting.
 type Lend<C> = Box<dyn FnOnce(Box<Active<C>>) -> Option<Box<Active<C>>> + Send>;
 
 struct Active<C: Coordinator> {
@@ -102,9 +107,9 @@ struct Active<C: Coordinator> {
     timers: Timers<C::Timer>,
     waiting: BTreeMap<ReplyKey, Asker<C::Reply>>,
     next_key: u64,
-    /// Where the next record will lie.
+    /// The offset of the next record.
     end: Offset,
-    /// Empty; kept for its room.
+    /// Always empty. It is kept to reuse its allocations.
     out: Outcome<C>,
 }
 
@@ -115,21 +120,22 @@ impl<C: Coordinator> Active<C> {
     }
 }
 
-/// Held by who works with the machine. Should it panic, the log still has all that it said.
+/// Held while a thread works with the state machine. If the thread panics, the shard reloads from the log,
+/// which still has all records.
 struct PanicGuard<'a, H: Host, C: Coordinator>(&'a Shard<H, C>);
 
 impl<H: Host, C: Coordinator> Drop for PanicGuard<'_, H, C> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             drop(self.0.turn.close());
-            // Wakes the task, which must find the turn closed.
+            // This wakes the shard's task, which must find the lock already closed.
             self.0.commits.fail();
         }
     }
 }
 
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
-    /// A shard that loads.
+    /// Creates a shard and starts loading it.
     pub(super) fn start(
         world: Arc<World<H, C>>,
         partition: Arc<Partition>,
@@ -150,8 +156,8 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         shard
     }
 
-    /// Decides on `command`, here and now if nobody else is at it; the answer comes once everything it
-    /// rests on is committed.
+    /// Runs `command`, on this thread if the state machine is free. The response arrives once all records
+    /// that it depends on are committed.
     pub(crate) async fn ask(self: &Arc<Self>, command: C::Command) -> Result<C::Reply, Unavailable> {
         match self.ask_now(command)? {
             Asked::Answered(reply) => Ok(reply),
@@ -159,12 +165,12 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         }
     }
 
-    /// As [`Shard::ask`], with the answer that belongs to the question.
+    /// Like [`Shard::execute`], but converts the reply to the request's response type.
     pub(crate) async fn answer<A>(self: &Arc<Self>, question: Question<C, A>) -> Result<A, Unavailable> {
         self.ask(question.command).await.map(question.answer)
     }
 
-    /// As [`Shard::ask`], for who has something else to do before it waits: this never flushes.
+    /// Like [`Shard::execute`], for a caller that has other work to do before it waits. This never flushes.
     pub(crate) fn ask_now(self: &Arc<Self>, command: C::Command) -> Result<Asked<C>, Unavailable> {
         match self.turn.take() {
             Found::Free(active) if !self.is_over() => self.decide_now(active, command),
@@ -182,17 +188,17 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// True if nothing more is to be decided on what the machine knows.
+    /// Returns true if the current state machine must not run any more commands.
     fn is_over(&self) -> bool {
         self.is_closed() || self.commits.has_failed()
     }
 
-    /// Why nothing is decided.
+    /// Returns the reason why the shard cannot run commands.
     fn unavailable(&self) -> Unavailable {
         if self.is_closed() { Unavailable::Lost } else { Unavailable::Loading }
     }
 
-    /// Decides with the machine, and gives it back.
+    /// Runs `command` on the state machine, then releases the state machine.
     fn decide_now(
         self: &Arc<Self>,
         mut active: Box<Active<C>>,
@@ -202,14 +208,14 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         let key = active.draw_key();
         let mut out = std::mem::take(&mut active.out);
         self.with_context(|cx| active.machine.decide(cx, key, command, &mut out));
-        // A heartbeat, mostly: nothing to write, and nothing to wait for.
+        // The fast path, mostly for heartbeats: there is nothing to write and nothing to wait for.
         let is_at_once = out.records.is_empty()
             && matches!(&*out.replies, [(of, _)] if *of == key)
             && self.commits.is_committed(active.end);
         let now = if is_at_once { out.replies.pop() } else { None };
         let asked = match now {
             Some((_, reply)) => {
-                // Nobody else's answer waits for it, so nothing is to be committed.
+                // No other response depends on this outcome, so there is nothing to commit.
                 let _ = self.carry_out(&mut active, out);
                 Ok(Asked::Answered(reply))
             }
@@ -233,12 +239,13 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         asked
     }
 
-    /// The metadata has changed.
+    /// Passes a metadata change to the state machine.
     pub(super) fn follow_image(self: &Arc<Self>, delta: Arc<MetadataDelta>) {
         self.leave(Work::Image(delta));
     }
 
-    /// Leaves work to whoever has the machine, or does it.
+    /// Queues `work` for the thread that holds the state machine, or does it on this thread if the state
+    /// machine is free.
     fn leave(self: &Arc<Self>, work: Work<C>) {
         match self.turn.take() {
             Found::Free(active) => {
@@ -246,16 +253,16 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 self.give_back(active);
             }
             Found::Taken(left) => left.push(work),
-            // A load sees the image and sets the timers anew.
+            // The next load sees the current image and resets the timers.
             Found::Closed => {}
         }
     }
 
-    /// What was decided, on a thread that may block, which then gives the machine back.
+    /// Applies `out` on a thread that may block. That thread then releases the state machine.
     fn carry_out_aside(self: &Arc<Self>, mut active: Box<Active<C>>, out: Outcome<C>) {
         let shard = self.clone();
         self.partition.dir().aside(&self.world.host, move || {
-            // What it was decided on may be lost meanwhile.
+            // An append that this outcome depends on may have failed in the meantime.
             if !shard.commits.has_failed() {
                 let _guard = PanicGuard(&*shard);
                 if let Some(dir) = shard.carry_out(&mut active, out) {
@@ -266,12 +273,13 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         });
     }
 
-    /// Does what came meanwhile, then frees the machine.
+    /// Does the work that was queued in the meantime, then releases the state machine.
     fn give_back(self: &Arc<Self>, active: Box<Active<C>>) {
         self.work_off(active, false);
     }
 
-    /// As [`Shard::give_back`]; who may not block leaves it to the work queue while the directory is slow.
+    /// Like [`Shard::release`]. If the directory is slow and the caller must not block, the work moves to the
+    /// directory's work queue.
     fn work_off(self: &Arc<Self>, mut active: Box<Active<C>>, may_block: bool) {
         for _ in 0..ROUNDS_MAX {
             if self.is_over() {
@@ -296,14 +304,15 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                         lend = Some(to);
                         break;
                     }
-                    work => dirty = self.work(&mut active, work).or(dirty),
+                    work => dirty = self.process(&mut active, work).or(dirty),
                 }
             }
             if let Some(dir) = dirty {
                 dir.want_round();
             }
             if let Some(lend) = lend {
-                // Whoever gets the machine gives it back, maybe at once: before that the rest is in its place again.
+                // The borrower may release the state machine immediately, so the remaining work must be back
+                // in the queue first.
                 self.turn.put_back(round.collect());
                 match lend(active) {
                     Some(back) => active = back,
@@ -311,7 +320,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 }
             }
         }
-        // Others keep coming: this thread goes back to its own connection.
+        // Work keeps arriving. Hand it to a task, so that this thread can return to its own connection.
         let shard = self.clone();
         self.world.host.spawn("coordinator", async move {
             tokio::task::yield_now().await;
@@ -319,14 +328,14 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         });
     }
 
-    /// Nothing more is decided with this machine: the task loads another, unless the shard is closed.
+    /// Drops the state machine. The shard's task loads a new one, unless the shard is closed.
     fn give_up(&self, active: Box<Active<C>>) -> Unavailable {
         drop((self.turn.close(), active));
         self.changed.notify_one();
         self.unavailable()
     }
 
-    fn work(&self, active: &mut Active<C>, work: Work<C>) -> Option<Arc<DirState>> {
+    fn process(&self, active: &mut Active<C>, work: Work<C>) -> Option<Arc<DirState>> {
         if self.commits.has_failed() {
             return None;
         }
@@ -344,7 +353,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 active.out = out;
                 return self.fire(active);
             }
-            Work::Lend(_) => unreachable!("the machine is lent by who gives it back"),
+            Work::Lend(_) => unreachable!("lend requests are handled while the queue is drained"),
         }
         self.carry_out(active, out)
     }
@@ -365,7 +374,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         dirty
     }
 
-    /// The task sleeps until the first timer.
+    /// Publishes the earliest deadline to the shard's task, which sleeps until then.
     fn tell_timer(&self, active: &Active<C>) {
         let at = active.timers.next().unwrap_or(MonoMs(u64::MAX));
         self.timer_at_ms.store(at.0, Ordering::SeqCst);
@@ -379,20 +388,22 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         }
     }
 
-    /// Answers nothing any more.
+    /// Shuts the shard down. It runs no more commands.
     pub(super) fn close(self: &Arc<Self>) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.check_whether_over();
     }
 
-    /// Whoever has the machine looks before he gives it back; if nobody has it, this thread does.
+    /// Ensures that [`Shard::must_unload`] is checked. The thread that holds the state machine checks before
+    /// it releases it. If no thread holds it, this one checks.
     fn check_whether_over(self: &Arc<Self>) {
         self.leave(Work::Timers);
     }
 
     fn with_context<T>(&self, job: impl FnOnce(&Ctx<'_, C::Settings>) -> T) -> T {
         let World { host, started, image, settings, batch_bytes_max, .. } = &*self.world;
-        let (image, settings) = (image.load(), settings.load());
+        let image = image.load();
+        let settings = settings.load();
         let random = || host.random();
         let mono = host.mono();
         job(&Ctx {

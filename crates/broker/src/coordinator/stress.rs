@@ -1,5 +1,5 @@
-//! Many threads at one shard: what the simulation's single thread cannot show.
-#![allow(clippy::disallowed_methods, reason = "the test is about real threads")]
+//! Runs many threads against one shard, to find races that the single-threaded simulation cannot.
+#![allow(clippy::disallowed_methods, reason = "these tests need real threads")]
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -29,8 +29,11 @@ const ROUNDS: usize = 300;
 const YIELDS: usize = 20;
 
 fn on_threads(test: impl Future<Output = ()>) {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build().expect("threads");
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(4)
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
     runtime.block_on(test);
 }
 
@@ -48,7 +51,7 @@ fn world<C: Coordinator<Settings = ()>>(host: RealHost) -> Arc<World<RealHost, C
     })
 }
 
-/// Answers when a timer fires that is due at once.
+/// A coordinator that responds from a timer that is due immediately.
 #[derive(Default)]
 struct Bell;
 
@@ -73,7 +76,8 @@ impl Coordinator for Bell {
 
     fn loaded(&mut self, _: &Ctx<'_, ()>, _: &mut Outcome<Self>) {}
 
-    /// Long enough for the shard's task to look at the timers while somebody has the machine.
+    /// Takes long enough for the shard's task to check the timers while another thread holds the state
+    /// machine.
     fn apply(&mut self, _: At, _: &GroupRecord) {
         (0..YIELDS).for_each(|_| std::thread::yield_now());
     }
@@ -81,7 +85,7 @@ impl Coordinator for Bell {
     fn end_transaction(&mut self, _: ProducerId, _: bool) {}
 }
 
-/// Every round ends with nobody there whose next command would wake the shard's task by chance.
+/// Each round ends with no caller left, so no later command can wake the shard's task by chance.
 #[test]
 fn no_timer_is_lost_under_contention() {
     on_threads(async {
@@ -102,13 +106,15 @@ fn no_timer_is_lost_under_contention() {
                 .collect();
             for asker in askers {
                 let answered = tokio::time::timeout(Duration::from_secs(30), asker).await;
-                answered.unwrap_or_else(|_| panic!("a timer was lost in round {round}")).expect("no panic");
+                answered
+                    .unwrap_or_else(|_| panic!("a timer was lost in round {round}"))
+                    .expect("the task does not panic");
             }
         }
     });
 }
 
-/// Answers once its record is written, in a transaction of producer 2 or in none.
+/// A coordinator that responds once its record is written, optionally in a transaction of producer 2.
 #[derive(Default)]
 struct Scribe;
 
@@ -140,14 +146,15 @@ impl Coordinator for Scribe {
 }
 
 fn marker(coordinator_epoch: i32) -> ValidatedBatch {
-    let (id, epoch) = (ProducerId(1), ProducerEpoch(0));
+    let id = ProducerId(1);
+    let epoch = ProducerEpoch(0);
     let marker = BatchBuilder::end_transaction_marker(true, coordinator_epoch, id, epoch, 1).build();
-    trusted_batch(marker).expect("a batch that was just built")
+    trusted_batch(marker).expect("the marker is valid")
 }
 
-/// What a connection brought can be answered in one piece only if asking itself never flushes.
+/// A connection can batch the responses to its pipelined requests only if submitting a command never flushes.
 #[test]
-fn asking_flushes_nothing_and_waits_only_for_a_flush() {
+fn submit_never_flushes_and_is_pending_only_if_a_flush_is_needed() {
     on_threads(async {
         for durability in [Durability::PageCache, Durability::Flushed] {
             let disk = MemoryDisk::new();
@@ -158,7 +165,7 @@ fn asking_flushes_nothing_and_waits_only_for_a_flush() {
             while shard.ask(false).await == Err(Unavailable::Loading) {
                 tokio::task::yield_now().await;
             }
-            match shard.ask_now(false).expect("it has loaded") {
+            match shard.ask_now(false).expect("the shard has loaded") {
                 Asked::Answered(()) => assert_eq!(durability, Durability::PageCache),
                 Asked::Waits(pending) => {
                     assert_eq!(durability, Durability::Flushed);
@@ -172,17 +179,17 @@ fn asking_flushes_nothing_and_waits_only_for_a_flush() {
 }
 
 #[test]
-fn the_role_is_lent_and_comes_back_under_contention() {
+fn leases_are_returned_under_contention() {
     contend(false);
 }
 
 #[test]
-fn the_role_comes_back_from_a_slow_directorys_threads() {
+fn leases_are_returned_when_the_directory_is_slow() {
     contend(true);
 }
 
-/// Markers, transactions and plain commands, refused ones and such as nobody waits for any more: none of them costs
-/// the machine, and all get an answer.
+/// Mixes markers, transactional commands and plain commands, including rejected and cancelled ones. None of
+/// them may cause a reload, and all must get a response.
 fn contend(is_slow: bool) {
     on_threads(async move {
         let disk = MemoryDisk::new();
@@ -208,11 +215,13 @@ fn contend(is_slow: bool) {
             let ticket = log.begin_verification(&claim, WallMs(0)).expect("not stale").expect("not open");
             log.confirm_verification(id, epoch, ticket);
         });
-        verified.await.expect("the log is there");
+        verified.await.expect("the log is open");
         assert!(matches!(shard.end_transaction(marker(5), 1, true).await, Ok(Ok(_))));
         let mut tasks = Vec::new();
         for task in 0..ASKERS {
-            let (shard, partition, host) = (shard.clone(), partition.clone(), host.clone());
+            let shard = shard.clone();
+            let partition = partition.clone();
+            let host = host.clone();
             tasks.push(tokio::spawn(async move {
                 for _ in 0..ROUNDS {
                     match task % 6 {
@@ -228,15 +237,15 @@ fn contend(is_slow: bool) {
                             () = tokio::task::yield_now() => {}
                             _ = shard.end_transaction(marker(5), 1, true) => {}
                         },
-                        // Who appends must wait for the log.
-                        _ => partition.with_log_aside(&host, |_| ()).await.expect("the log is there"),
+                        // This makes appends wait for the log.
+                        _ => partition.with_log_aside(&host, |_| ()).await.expect("the log is open"),
                     }
                 }
             }));
         }
         for task in tasks {
             let done = tokio::time::timeout(Duration::from_secs(30), task).await;
-            done.expect("nobody waits for ever").expect("no answer was lost");
+            done.expect("no task hangs").expect("no response was lost");
         }
         assert_eq!(shard.ask(false).await, Ok(()));
     });

@@ -1,7 +1,8 @@
-//! What a batch still says whose bytes changed on the disk.
+//! Recovers what it can from a batch that was corrupted on disk.
 //!
-//! One flipped bit leaves a trace in the checksum that no other leaves: it is put right in memory. Of what is worse the
-//! keys may be read, to see whether somebody has said the same anew. What it deliberately does not do: change a file.
+//! Each single-bit flip changes the checksum in a unique way, so it can be located and repaired in memory.
+//! With worse corruption, the keys may still be readable, which shows whether later records have replaced
+//! them. This module never modifies a file.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,15 +14,15 @@ use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, BatchRewriter, cr
 
 use super::DECOMPRESSED_BYTES_MAX;
 
-/// CRC-32C's polynomial, the lowest power first.
+/// The CRC-32C polynomial in reflected form, with the lowest power first.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
-/// Where the bytes begin that the checksum covers.
+/// The position of the first byte that the checksum covers.
 const COVERED_FROM: usize = 21;
-/// Larger batches are not put right: the more bits there are, the likelier greater damage looks like a flip of one of
-/// them. Of this many, one in eight thousand.
+/// Larger batches are not repaired. The more bits a batch has, the more likely it is that worse corruption
+/// looks like a single-bit flip. At this size, the chance is one in eight thousand.
 const MENDED_BYTES_MAX: usize = 64 * 1024;
 
-/// The bytes of a range that is not served; `None` if its segment is gone.
+/// Reads the bytes of a quarantined range. Returns `None` if its segment no longer exists.
 pub(super) fn read(view: &PartitionView, path: &Path, range: &Quarantined) -> io::Result<Option<Vec<u8>>> {
     let (_, segments) = view.load();
     let Some(segment) = segments.iter().find(|segment| segment.file().path() == path) else {
@@ -39,8 +40,10 @@ pub(super) fn read(view: &PartitionView, path: &Path, range: &Quarantined) -> io
     Ok(Some(bytes))
 }
 
-/// The batch as it was written, if one bit of it is another; `bytes` begin and end where it does. Its first offset is
-/// taken to be `offset`, which compaction may have made a little less than it was.
+/// Returns the original batch if a single bit of it was flipped. `bytes` must be exactly one batch.
+///
+/// The base offset is set to `offset`, which may be slightly lower than the original one because of
+/// compaction.
 pub(super) fn mended(bytes: &[u8], offset: Offset) -> Option<Vec<u8>> {
     if !(BATCH_HEADER_BYTES..=MENDED_BYTES_MAX).contains(&bytes.len()) {
         return None;
@@ -49,7 +52,7 @@ pub(super) fn mended(bytes: &[u8], offset: Offset) -> Option<Vec<u8>> {
     let said = u32::from_be_bytes(bytes[17..COVERED_FROM].try_into().expect("four bytes"));
     let is = crc32c(&bytes[COVERED_FROM..]);
     let difference = said ^ is;
-    // Else it was not covered, or lies in the checksum itself.
+    // Otherwise the flipped bit is outside the checksummed bytes, or in the checksum itself.
     if difference.count_ones() > 1 {
         let (byte, bit) = flipped(difference, bytes.len() - COVERED_FROM)?;
         bytes[COVERED_FROM + byte] ^= bit;
@@ -59,7 +62,8 @@ pub(super) fn mended(bytes: &[u8], offset: Offset) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The keys of a batch, as far as one can believe it; `None` if it does not look like one of records.
+/// Returns the keys of a corrupt batch, on a best-effort basis. Returns `None` if it does not look like a
+/// batch of data records.
 pub(super) fn keys(bytes: &[u8], offset: Offset) -> Option<BTreeSet<Vec<u8>>> {
     if bytes.len() < BATCH_HEADER_BYTES {
         return None;
@@ -71,7 +75,8 @@ pub(super) fn keys(bytes: &[u8], offset: Offset) -> Option<BTreeSet<Vec<u8>>> {
     records.map(|record| record.ok()?.key.map(<[u8]>::to_vec)).collect()
 }
 
-/// With what the checksum does not cover as it must be where the batch lies.
+/// Returns a copy in which the header fields that the checksum does not cover have the values that the
+/// batch's location implies.
 fn framed(bytes: &[u8], offset: Offset) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     let length = i32::try_from(bytes.len() - 12).unwrap_or(i32::MAX);
@@ -81,7 +86,8 @@ fn framed(bytes: &[u8], offset: Offset) -> Vec<u8> {
     bytes
 }
 
-/// The bit, by its byte and its place there, that makes so much of a difference to the checksum of `len_bytes`.
+/// Finds the bit whose flip changes the checksum of `len_bytes` bytes by `difference`. Returns its byte index
+/// and bit mask.
 fn flipped(difference: u32, len_bytes: usize) -> Option<(usize, u8)> {
     let mut effect = POLYNOMIAL;
     for byte in (0..len_bytes).rev() {
@@ -109,19 +115,19 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn every_single_bit_flip_is_repaired() {
         let good = framed(&batch(), Offset(7));
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             let mended = mended(&bad, Offset(7)).unwrap_or_else(|| panic!("bit {bit}"));
-            // Nobody looks at the leader's epoch.
+            // The loader does not use the partition leader epoch, so it is not compared.
             assert_eq!((&mended[..12], &mended[16..]), (&good[..12], &good[16..]), "bit {bit}");
         }
     }
 
     #[test]
-    fn what_is_worse_is_not_made_up() {
+    fn worse_corruption_is_not_repaired() {
         let good = batch();
         for byte in COVERED_FROM..good.len() {
             let mut bad = good.clone();
@@ -132,9 +138,9 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_read_where_a_value_is_bad() {
+    fn keys_are_readable_when_a_value_is_corrupt() {
         let mut bad = batch();
-        let at = bad.windows(5).position(|window| window == b"value").expect("it is there");
+        let at = bad.windows(5).position(|window| window == b"value").expect("the batch contains the value");
         bad[at..at + 5].fill(0);
         assert_eq!(keys(&bad, Offset(0)), Some([b"one".to_vec(), b"two".to_vec()].into()));
     }

@@ -1,14 +1,15 @@
-//! The machine, lent to a task that must hear what the log says before anything is decided.
+//! Lends the state machine to a task that must consult the log before a command runs.
 //!
-//! What the log says against a producer's transaction is an answer, not a failure. Offsets in a transaction and
-//! markers are therefore asked of the log first, in the machine's turn: nothing can come between the question and
-//! the append. A marker decides nothing:
-//! it is written in the log's turn, and if that fails, as on a full disk, the machine has never heard of it
-//! (`broker/src/simulation/markers.rs`).
+//! If the log rejects a producer's transaction, that is an error for the producer, not a failure of the
+//! coordinator. Transactional offset commits and markers are therefore validated against the log first, while
+//! the state machine is held, so nothing can happen between the check and the append. A marker runs no
+//! command. It is written while the log is held, and if the write fails, for example on a full disk, the
+//! state machine never sees it (tested in `simulation/markers.rs`).
 //!
-//! **Invariants:** whoever holds a lease waits for the log's turn and for nothing else, since nobody else gets
-//! an answer meanwhile; a lease that is dropped, wherever its task ended, gives the machine back (`stress.rs`:
-//! `the_role_is_lent_and_comes_back_under_contention`).
+//! **Invariants:**
+//! - The holder of a lease waits only for the log, because no other caller gets a response in the meantime.
+//! - Dropping a lease releases the state machine, wherever its task was cancelled (tested by
+//!   `leases_are_returned_under_contention` in `stress.rs`).
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ use klamm_storage::partition::waker::Completion;
 use klamm_storage::partition::{AppendFailure, AppendGroup, AppendResult, Partition, Ticket};
 use klamm_storage::turn::Found;
 
-/// The machine, until it is dropped.
+/// Exclusive access to the state machine, until it is dropped.
 struct Lease<H: Host, C: Coordinator + Default> {
     shard: Arc<Shard<H, C>>,
     active: Option<Box<Active<C>>>,
@@ -33,7 +34,7 @@ struct Lease<H: Host, C: Coordinator + Default> {
 
 impl<H: Host, C: Coordinator + Default> Lease<H, C> {
     fn active(&mut self) -> &mut Active<C> {
-        self.active.as_mut().expect("a lease has the machine until it is dropped")
+        self.active.as_mut().expect("a lease holds the state machine until it is dropped")
     }
 }
 
@@ -49,13 +50,13 @@ impl<H: Host, C: Coordinator + Default> Drop for Lease<H, C> {
 }
 
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
-    /// The partition whose memory it is.
+    /// Returns the partition that stores this shard's records.
     pub(crate) fn partition(&self) -> &Arc<Partition> {
         &self.partition
     }
 
-    /// As [`Shard::answer`], for a command whose records belong to a producer's transaction. What the log
-    /// says if it would not take them is the inner error; then nothing was decided.
+    /// Like [`Shard::call`], for a command whose records belong to a producer's transaction. If the log would
+    /// reject the records, its error is the inner error and the command does not run.
     pub(crate) async fn answer_in_transaction<A>(
         self: &Arc<Self>,
         question: Question<C, A>,
@@ -72,15 +73,15 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             return Err(Unavailable::Lost);
         }
         let (asker, answer) = oneshot::channel();
-        let dirty = self.work(lease.active(), Work::Command(question.command, asker));
+        let dirty = self.process(lease.active(), Work::Command(question.command, asker));
         drop(lease);
-        // Without the machine: it may flush here and now.
+        // The lease is dropped first, because this may flush on the current thread.
         let reply = super::committed(host, dirty, answer).await.unwrap_or(Err(Unavailable::Lost))?;
         Ok(Ok((question.answer)(reply)))
     }
 
-    /// Ends a producer's transaction by its marker; answers once that is committed, or with what the log
-    /// has against it.
+    /// Ends a producer's transaction by appending its marker. Returns once the marker is committed, or
+    /// returns the log's reason for rejecting it.
     pub(crate) async fn end_transaction(
         self: &Arc<Self>,
         marker: ValidatedBatch,
@@ -107,7 +108,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         let group = AppendGroup { batches: vec![marker], tickets: vec![ticket], origin };
         let mut dirty = None;
         match self.partition.append_in_turn(host, group, &owner).await.pop().flatten() {
-            // Nothing was written, and the files are as they were: so is the machine.
+            // Nothing was written and the files are unchanged, so the state machine stays unchanged too.
             Some(Err(refused @ AppendFailure::Refused(_))) if !self.partition.is_offline() => {
                 return Ok(Err(refused));
             }
@@ -117,7 +118,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             }
             None => dirty = Some(self.partition.want_commit(host)),
         }
-        // Should it not be in the log after all, the machine is loaded again.
+        // If the marker turns out not to be in the log, the state machine is reloaded.
         active.end = end;
         active.machine.end_transaction(id, is_commit);
         drop(lease);
@@ -135,7 +136,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 let shard = self.clone();
                 left.push(Work::Lend(Box::new(move |active| {
                     let lease = Lease { shard, active: Some(active) };
-                    // Whoever asked may have gone.
+                    // The caller may have stopped waiting.
                     sender.send(lease).err().and_then(|mut lease| lease.active.take())
                 })));
                 lent

@@ -1,8 +1,10 @@
-//! What goes on beside those who ask: the first load, timers, and another load after a failure.
+//! The shard's background task, which does the initial load, fires timers and reloads after a failure.
 //!
-//! What it deliberately does not do: decide or append; it takes the machine for that, as everybody does.
-//! **Invariant:** a failure, whoever met it, is followed by a load, and loads that nothing could be appended behind by
-//! longer and longer pauses.
+//! It has no special path for running commands or appending. It takes the state machine like any other
+//! caller.
+//!
+//! **Invariant:** every failure is followed by a reload, whichever thread encountered it. The delay grows
+//! with each load after which nothing could be appended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +19,18 @@ use super::super::loader::{self, Loaded, Missing};
 use super::{Active, Shard, Timers, Work};
 use klamm_host::{Host, Pool};
 
-/// How long after a load that failed the next one is tried; and after one that nothing could be appended behind.
+/// The delay before reloading after a failed load, or after a load that no successful append followed.
 const RELOAD_MS: u64 = 500;
-/// Each further one of the latter doubles the pause, so often.
+/// How many times the delay doubles for consecutive loads that no successful append followed.
 const RELOAD_DOUBLINGS_MAX: u32 = 4;
-/// How many loads fail between two lines in the log.
+/// An error is logged once per this many failed loads.
 const LOADS_PER_COMPLAINT: u32 = 120;
 
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
     pub(super) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let host = self.world.host.clone();
-        let (mut failed_count, mut fruitless_count) = (0, 0);
+        let mut failed_count = 0;
+        let mut fruitless_count = 0;
         while !*stop.borrow() && !self.is_closed() {
             let pause_ms = if self.load(failed_count % LOADS_PER_COMPLAINT == 0).await {
                 failed_count = 0;
@@ -53,7 +56,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         self.close();
     }
 
-    /// Fires timers until a load is due or the shard ends.
+    /// Fires timers until a reload is due or the shard shuts down.
     async fn serve(self: &Arc<Self>, stop: &mut watch::Receiver<bool>) {
         let host = self.world.host.clone();
         while !*stop.borrow() && !self.turn.is_closed() {
@@ -65,7 +68,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 _ = stop.changed() => {}
                 () = self.changed.notified() => {}
                 () = host.sleep_until(timer_at) => {
-                    // Who fires it tells of the next one.
+                    // The thread that fires the timer publishes the next deadline.
                     self.timer_at_ms.store(u64::MAX, Ordering::SeqCst);
                     self.leave(Work::Timers);
                 }
@@ -73,15 +76,17 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         }
     }
 
-    /// Replays the partition; false if it cannot be read now, which `may_complain` decides to tell.
+    /// Replays the partition. Returns false if it cannot be loaded at present, and logs the reason if
+    /// `should_log` is set.
     async fn load(self: &Arc<Self>, may_complain: bool) -> bool {
-        // Who waits for a later answer hears that there will be none.
+        // Fail all deferred responses.
         self.commits.fail();
-        // Behind every append that is under way.
+        // Wait for all in-flight appends.
         if self.partition.with_log(&self.world.host, |_| ()).await.is_none() {
             return false;
         }
-        // A load acts on what it reads, so all of it must be committed. A successor may truncate anything else.
+        // The state machine acts on what it loads, so all of it must be committed. The next leader may
+        // truncate anything else.
         if !self.partition.committed(&self.world.host).await {
             return false;
         }
@@ -95,14 +100,15 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 if may_complain {
                     tracing::error!(
                         topic = %self.partition.topic, partition = %self.partition.index, %error,
-                        "cannot load a coordinator: its groups are not available until the partition can be \
-                         read; it is tried again and again. Look at the disk, or restore the file from a copy"
+                        "cannot load a coordinator partition; its groups are unavailable until it can \
+                         be read, and loading is retried continuously. Check the disk, or restore \
+                         the file from a backup"
                     );
                 }
                 return false;
             }
         };
-        // A follower's log receives its successor's uncommitted records.
+        // If this broker has become a follower, its log may contain the new leader's uncommitted records.
         if !self.partition.is_led() {
             return false;
         }
@@ -111,7 +117,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         }
         tracing::debug!(
             topic = %self.partition.topic, partition = %self.partition.index, record_count,
-            "a coordinator has loaded"
+            "loaded a coordinator partition"
         );
         let mut active = Box::new(Active {
             machine,
@@ -132,9 +138,11 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         true
     }
 
-    /// Whether the operator lets the machine go on without what cannot be read; says what that is.
+    /// Logs the unreadable records, and returns true if the operator has allowed the state machine to
+    /// continue without them.
     fn goes_on_without(&self, machine: &mut C, missing: &[Missing<C::Record>], may_complain: bool) -> bool {
-        let (topic, index) = (&self.partition.topic, self.partition.index);
+        let topic = &self.partition.topic;
+        let index = self.partition.index;
         let name = format!("{topic}-{index}");
         let is_let = self.world.skips_corrupt.load().contains(&name);
         for Missing { offset, because, records } in missing {
@@ -142,8 +150,9 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 if may_complain {
                     tracing::error!(
                         %topic, partition = %index, error = %because, about = ?records,
-                        "cannot load a coordinator: nothing that it keeps is available until the file is restored from \
-                         a copy, or {SKIP_CORRUPT} has {name}, which loads the rest"
+                        "cannot load a coordinator partition because it has unreadable records; \
+                         everything that it stores is unavailable. Restore the file from a backup, or \
+                         add {name} to {SKIP_CORRUPT} to load the remaining records"
                     );
                 }
                 continue;
@@ -151,7 +160,8 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             let forgotten = machine.go_on_without(*offset, records.as_deref());
             tracing::error!(
                 %topic, partition = %index, error = %because, about = ?records, ?forgotten,
-                "a coordinator has left out what cannot be read, as {SKIP_CORRUPT} says"
+                "skipped unreadable records in a coordinator partition because it is listed in \
+                 {SKIP_CORRUPT}"
             );
         }
         is_let

@@ -1,7 +1,11 @@
-//! What a machine has decided is carried out: appended, applied, and answered once it is committed.
+//! Applies the outcome of a command: appends its records, applies them to the state machine and responds once
+//! they are committed.
 //!
-//! What it deliberately does not do: flush. **Invariants:** a record is applied only once the log has taken it, or
-//! has it in its queue; what the log refuses is not applied, and its answers leave as errors.
+//! This module does not flush.
+//!
+//! **Invariants:**
+//! - A record is applied only after the log has accepted or queued it.
+//! - Records that the log rejects are not applied, and their responses are sent as errors.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,11 +23,12 @@ use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::acks::AppendOwner;
 use klamm_storage::partition::{Append, AppendFailure, AppendGroup, Ticket};
 
-/// Bytes of records in one batch, where they may be divided.
+/// The target size of a batch when an outcome's records may be split across batches.
 const BATCH_BYTES: usize = 512 * 1024;
 
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
-    /// Appends, applies, holds the answers back. Gives the directory that somebody waits for.
+    /// Appends and applies the records, and holds the responses until they are committed. Returns the
+    /// directory that needs a commit, if any.
     pub(super) fn carry_out(&self, active: &mut Active<C>, mut out: Outcome<C>) -> Option<Arc<DirState>> {
         self.set_timers(active, &mut out);
         let (dirty, refused) = self.write(active, &mut out);
@@ -53,12 +58,12 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         }
     }
 
-    /// What is left of `out` is not in the log: whoever would have been answered hears so, and the machine sets
-    /// right what it did beside.
+    /// Handles the records left in `out`, which the log rejected. Their callers get an error, and the state
+    /// machine reverts its other changes.
     fn withdraw(&self, active: &mut Active<C>, out: &mut Outcome<C>, because: Unavailable) {
         for (key, _) in out.replies.drain(..) {
             if let Some(asker) = active.waiting.remove(&key) {
-                // Whoever asked may have gone.
+                // The caller may have stopped waiting.
                 let _ = asker.send(Err(because));
             }
         }
@@ -68,19 +73,24 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             return;
         }
         self.with_context(|cx| active.machine.refused(cx, &records, out));
-        debug_assert!(out.records.is_empty(), "the log has just refused some");
+        debug_assert!(
+            out.records.is_empty(),
+            "a state machine must not write records in response to a rejection"
+        );
         self.set_timers(active, out);
     }
 
-    /// Appends and applies. Leaves what was refused in `out`, and says why.
+    /// Appends and applies the records. Rejected records stay in `out`, and the reason is returned.
     fn write(
         &self,
         active: &mut Active<C>,
         out: &mut Outcome<C>,
     ) -> (Option<Arc<DirState>>, Option<Unavailable>) {
-        let (is_divisible, transaction) = (std::mem::take(&mut out.is_divisible), out.transaction.take());
+        let is_divisible = std::mem::take(&mut out.is_divisible);
+        let transaction = out.transaction.take();
         let records = &mut out.records;
-        let (mut dirty, mut refused) = (None, None);
+        let mut dirty = None;
+        let mut refused = None;
         let builder = || {
             let builder = BatchBuilder::new().codec(self.world.codec);
             match transaction {
@@ -88,14 +98,16 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 None => builder,
             }
         };
-        // Such records are small: one more does not make twice of it.
+        // Records that may be split are small, so the last one cannot take a batch from half the limit to
+        // above it.
         let batch_bytes = BATCH_BYTES.min(self.world.batch_bytes_max.load(Ordering::Relaxed) / 2);
         let now_ms = self.world.host.wall().0;
         let mut batch = builder();
-        let (mut end, mut taken) = (active.end, 0);
+        let mut end = active.end;
+        let mut taken = 0;
         for (index, record) in records.iter().enumerate() {
             if let Err(error) = push(&mut batch, record, now_ms) {
-                tracing::error!(%error, "a coordinator's record cannot be written");
+                tracing::error!(%error, "cannot encode a coordinator record");
                 refused = Some(Unavailable::TooLarge);
                 break;
             }
@@ -124,10 +136,10 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         (dirty, refused)
     }
 
-    /// One batch, behind which the log ends at `end`; the error if nothing was written, and the files are as they
-    /// were.
+    /// Appends one batch, after which the log end offset is `end`. An error means that nothing was written
+    /// and the files are unchanged.
     fn append(&self, batch: BatchBuilder, end: Offset) -> Result<Option<Arc<DirState>>, Unavailable> {
-        let batch = trusted_batch(batch.build()).expect("a batch that was just built");
+        let batch = trusted_batch(batch.build()).expect("the batch was just built");
         if C::OUTLIVES_REFUSALS && batch.bytes.len() > self.world.batch_bytes_max.load(Ordering::Relaxed) {
             return Err(Unavailable::TooLarge);
         }
