@@ -1,6 +1,7 @@
-//! A support bundle (O5): what somebody who is asked for help wants to know, as one text that its sender can read.
+//! The support bundle: diagnostics for a support request, as one text file that the sender can review.
 //!
-//! **Invariant:** it holds no record and no secret. It does hold names: of topics, groups, users, hosts and files.
+//! **Invariant:** a bundle contains no records and no secrets. It does contain the names of topics, groups,
+//! users, hosts and files.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -18,11 +19,11 @@ use crate::kraft::inspect::Inspected;
 use crate::observability::loggers;
 use crate::observability::process;
 
-/// Of each section.
+/// The maximum number of lines in each section.
 const LINES_MAX: usize = 50_000;
 const JAAS_BYTES_MAX: u64 = 8 << 20;
 
-/// Of a broker that runs, with the last lines of its `log`. May block.
+/// Builds the bundle of a running broker. `log` holds the last lines of its log. This may block.
 pub fn of_running<H: Host>(broker: &Broker<H>, log: &[String]) -> String {
     let state =
         format!("{}, in cluster {}", broker.not_ready_because().unwrap_or("serving"), broker.cluster_id);
@@ -36,7 +37,8 @@ pub fn of_running<H: Host>(broker: &Broker<H>, log: &[String]) -> String {
     bundle.finish()
 }
 
-/// Of a node's settings and directories, which are neither locked nor written. May block.
+/// Builds a bundle from a node's configuration and directories, without locking or writing them. This may
+/// block.
 pub fn of_files<H: Host>(host: &H, config: &BrokerConfig) -> String {
     let (image, state) =
         match Inspected::look(&*host.disk(), config.metadata_log_dir.join(METADATA_DIRECTORY)) {
@@ -54,7 +56,8 @@ struct Bundle {
 
 impl Bundle {
     fn begin<H: Host>(host: &H, config: &BrokerConfig, image: &MetadataImage, state: &str) -> Self {
-        let (disk, mut secrets) = (host.disk(), Secrets::default());
+        let disk = host.disk();
+        let mut secrets = Secrets::default();
         let given = || config.layers.given.iter();
         let dynamic = || {
             image
@@ -82,15 +85,15 @@ impl Bundle {
                     kernel.trim(),
                     std::env::consts::ARCH
                 ),
-                format!("taken at {} ms since 1970", host.wall().0),
+                format!("collected at {} ms since the Unix epoch", host.wall().0),
             ],
         );
         this.section(
-            "settings at start",
+            "static configuration",
             given().map(|(key, value)| shown(ConfigResourceType::Broker, key, value)),
         );
         this.section(
-            "settings since",
+            "dynamic configuration",
             dynamic().map(|(of, key, value)| {
                 format!("{:?} {:?}: {}", of.resource_type, of.name, shown(of.resource_type, key, value))
             }),
@@ -133,8 +136,11 @@ impl Bundle {
             "partitions",
             topics.flat_map(|topic| {
                 topic.partitions.iter().map(move |(index, it)| {
-                    let [replicas, isr] = [&it.replicas, &it.isr]
-                        .map(|nodes| nodes.iter().map(|node| node.0).collect::<Vec<_>>());
+                    let ids = |nodes: &[klamm_protocol::ids::NodeId]| {
+                        nodes.iter().map(|node| node.0).collect::<Vec<_>>()
+                    };
+                    let replicas = ids(&it.replicas);
+                    let isr = ids(&it.isr);
                     format!(
                         "{}-{index} leader {} epoch {} replicas {replicas:?} in sync {isr:?}",
                         topic.name, it.leader, it.leader_epoch
@@ -144,7 +150,8 @@ impl Bundle {
         );
     }
 
-    /// The last guard: a line that has a secret's text goes as a whole, since a gap in it would tell the word.
+    /// Appends a section. As a last safeguard, any line that contains a secret is omitted entirely, because a
+    /// gap in the line could reveal the secret.
     fn section(&mut self, name: &str, lines: impl IntoIterator<Item: AsRef<str>>) {
         let mut lines = lines.into_iter();
         let _ = writeln!(self.text, "== {name}");
@@ -154,17 +161,20 @@ impl Bundle {
                 false => self.text.extend([line.as_ref(), "\n"]),
             }
         }
-        self.text += if lines.next().is_some() { "and more\n\n" } else { "\n" };
+        self.text += if lines.next().is_some() { "(more lines omitted)\n\n" } else { "\n" };
     }
 
     fn finish(self) -> String {
-        format!("{}== end\n{} lines left out for a password's text in them\n", self.text, self.withheld_count)
+        format!(
+            "{}== end\n{} lines omitted because they contain the text of a password\n",
+            self.text, self.withheld_count
+        )
     }
 }
 
-/// A line for each file in `dir`, and for each directory with its files.
+/// Returns one line for each file in `dir`, and one line for each subdirectory that lists its files.
 fn listing(disk: &dyn Disk, dir: &Path) -> Vec<String> {
-    /// Of a partition's files the newest are told.
+    /// The number of files listed for each partition. The newest files are chosen.
     const FILES_MAX: usize = 12;
     let names = |dir: &Path| {
         disk.list_dir(dir).map(|all| {

@@ -1,7 +1,7 @@
-//! The HTTP port: `/metrics`, `/livez`, `/readyz`, `/syncedz`, and on `/` a page that says what this is.
+//! The HTTP endpoints: `/metrics`, `/livez`, `/readyz`, `/syncedz`, and a short status page at `/`.
 //!
-//! A router only: who starts the broker binds the socket and serves it, so that this
-//! crate stays free of sockets outside its host.
+//! This module only builds routers. The code that starts the broker binds and serves the socket, so that this
+//! crate opens sockets only through its `Host`.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use klamm_host::{Host, Pool};
 /// The media type of Prometheus' OpenMetrics text.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The routes over a running broker.
+/// Returns the routes of a running broker.
 pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
     let of_metrics = Arc::new(Mutex::new(broker.clone()));
     let of_page = broker.clone();
@@ -36,14 +36,16 @@ pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
             "/metrics",
             get(move || async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics(of_metrics).await) }),
         )
-        // Answering at all is being alive.
+        // Any response proves that the process is alive.
         .route("/livez", get(|| async { "live\n" }))
         .route("/readyz", get(move || async move { readiness(of_ready.not_ready_because()) }))
         .route("/syncedz", get(move || async move { sync_state(of_synced.not_synced_because().as_deref()) }))
 }
 
-/// The routes of a node that waits for its cluster; `waits_for` says for what. Each answer ends its connection, so that
-/// the next question finds the routes of the node that serves.
+/// Returns the routes of a node that is waiting for its cluster. `waits_for` describes what it is waiting
+/// for.
+///
+/// Each response closes its connection, so that a later request reaches the routes of the running node.
 pub fn starting_router(waits_for: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
     const CLOSE: [(header::HeaderName, &str); 1] = [(header::CONNECTION, "close")];
     Router::new()
@@ -51,7 +53,8 @@ pub fn starting_router(waits_for: impl Fn() -> String + Clone + Send + Sync + 's
         .fallback(move || async move { (CLOSE, readiness(Some(&format!("starting: {}", waits_for())))) })
 }
 
-/// With many topics that takes milliseconds, which no network worker has. One at a time: anybody may ask.
+/// Renders the metrics on a blocking thread, because with many topics this takes milliseconds, which is too
+/// long for a network worker. Only one rendering runs at a time, because the endpoint is unauthenticated.
 async fn metrics<H: Host>(broker: Arc<Mutex<Arc<Broker<H>>>>) -> String {
     let broker = broker.lock_owned().await;
     broker.host.clone().offload(Pool::Flush, move || process::metrics() + &broker.render_metrics()).await
@@ -71,7 +74,7 @@ fn sync_state(not_synced_because: Option<&str>) -> (StatusCode, String) {
     }
 }
 
-/// The routes of a controller that is no broker.
+/// Returns the routes of a dedicated controller.
 pub(crate) fn controller_router(observed: watch::Receiver<Observed>, voter: ReplicaKey) -> Router {
     let node = voter.node;
     let of_metrics = observed.clone();
@@ -99,7 +102,7 @@ pub(crate) fn controller_router(observed: watch::Receiver<Observed>, voter: Repl
         )
 }
 
-/// What a controller that is no broker tells, by the same names.
+/// Renders the metrics of a dedicated controller, under the same names that a broker uses.
 fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
     let mut registry = Registry::with_prefix("klamm");
     let mut gauge = |name: &str, help: &str, value: i64| {
@@ -112,20 +115,24 @@ fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
         "Offset of the last committed metadata record",
         observed.image.next_offset().0 - 1,
     );
-    gauge("metadata_lag", "Committed metadata records that are missing here", observed.lag);
+    gauge("metadata_lag", "Committed metadata records that this node has not yet replicated", observed.lag);
     gauge(
         "quorum_epoch",
-        "Latest epoch of the controllers' quorum: each election begins one",
+        "Latest epoch of the controller quorum; each election starts a new epoch",
         i64::from(observed.epoch.0),
     );
-    gauge("quorum_leads", "1 while this controller decides", i64::from(observed.leader == Some(node)));
+    gauge(
+        "quorum_leads",
+        "1 while this node is the active controller",
+        i64::from(observed.leader == Some(node)),
+    );
     let mut text = process::metrics();
     // Writing to a String cannot fail.
     let _ = encode(&mut text, &registry);
     text
 }
 
-/// What `/` says of the node, as names and values.
+/// Returns the names and values that `/` shows about the node.
 pub(crate) fn facts<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
     let image = broker.image.load();
     let endpoints = image.broker(broker.config.node_id).into_iter().flat_map(|node| &node.endpoints);
@@ -148,14 +155,14 @@ fn page<H: Host>(broker: &Broker<H>) -> String {
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><title>Klamm</title>\n\
          <style>body{{font:16px sans-serif;margin:2em}}th{{text-align:left;padding-right:1em}}</style>\n\
-         <h1>Klamm</h1><p>An Apache Kafka broker in one small binary. Kafka's clients and tools connect to it; this port \
-         is for people and monitors.\n<table>\n{rows}</table>\n\
+         <h1>Klamm</h1><p>An Apache Kafka broker in one small binary. Kafka's clients and tools connect to its listeners; this port \
+         is for browsers and monitoring.\n<table>\n{rows}</table>\n\
          <p><a href=/metrics>/metrics</a> for Prometheus, <a href=/livez>/livez</a>, <a href=/readyz>/readyz</a> and \
          <a href=/syncedz>/syncedz</a> for probes\n"
     )
 }
 
-/// Names may come from a directory that somebody else wrote.
+/// Escapes `text` for HTML. Names may come from a directory that another program wrote.
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

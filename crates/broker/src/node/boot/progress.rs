@@ -1,14 +1,15 @@
-//! What a start waits for, told to who asks and, once it takes a while, to the log.
+//! Tracks the current startup step, for the HTTP endpoints and, if the step is slow, for the log.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use klamm_host::Host;
 
-/// A cluster whose nodes start together is there sooner.
+/// How often a slow startup checks whether to log its current step. A cluster whose nodes start together
+/// forms sooner than this.
 const TELL_AFTER_MS: u64 = 5_000;
 
-/// Where a start stands. Clones see the same.
+/// The current step of a node's startup. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Progress(Arc<ArcSwap<String>>);
 
@@ -19,7 +20,7 @@ impl Default for Progress {
 }
 
 impl Progress {
-    /// What the start does or waits for, in words.
+    /// Describes what startup is doing or waiting for.
     #[must_use]
     pub fn text(&self) -> String {
         String::clone(&self.0.load())
@@ -29,7 +30,7 @@ impl Progress {
         self.0.store(Arc::new(text.into()));
     }
 
-    /// What `start` gives; each of its steps that takes long is told once.
+    /// Runs `start` to completion, and logs each slow step once.
     pub(crate) async fn tell_during<H: Host, T>(&self, host: &H, start: impl Future<Output = T>) -> T {
         let mut start = Box::pin(start);
         let mut told = String::new();

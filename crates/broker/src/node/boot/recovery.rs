@@ -1,6 +1,8 @@
-//! `klamm quorum recover`: rebuilds the controller quorum from one surviving copy of the metadata (docs/recovery.md).
+//! `klamm quorum recover`: rebuilds the controller quorum from one surviving copy of the metadata
+//! (docs/recovery.md).
 //!
-//! Planning locks the directory and writes nothing else. The plan describes itself, and is applied only on request.
+//! Planning locks the directory and writes nothing else. The plan can be displayed, and is applied only on
+//! request.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -35,55 +37,58 @@ Metadata changes after that log end are lost, and with them the records of newer
 Recover from the copy with the highest offset on any node, brokers included. A node with a more
 recent copy will refuse to join.";
 
-/// Why a quorum cannot be recovered.
+/// The reason why a quorum cannot be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The settings are not those of a controller in a cluster.
+    /// The configuration does not describe a controller in a cluster.
     #[error(
-        "these are not the settings of a controller in a cluster; give --config the file of the controller that is to become \
-         the first voter"
+        "this configuration does not describe a controller in a cluster; pass --config the file of \
+         the controller that should become the first voter"
     )]
     NotAController,
-    /// There is nothing to recover from.
-    #[error("{} holds no cluster metadata; run this on a node that has kept its disk, or name a copy with --from", .0.display())]
+    /// The directory contains no metadata to recover from.
+    #[error("{} contains no cluster metadata; run this command on a node whose disk is intact, or specify a \
+         copy with --from", .0.display())]
     NoMetadata(PathBuf),
-    /// The quorum works.
+    /// The quorum still has a leader.
     #[error(
-        "the controller at {server} follows node {leader}, so the quorum has a leader and needs no recovery. To replace a \
-         lost controller, start it with empty directories. To give up that quorum, stop all its nodes first"
+        "the controller at {server} follows node {leader}, so the quorum has a leader and needs no \
+         recovery. To replace a lost controller, start it with empty directories. To abandon that \
+         quorum, stop all its nodes first"
     )]
     QuorumIsAlive {
         /// The controller that responded.
         server: HostPort,
-        /// The leader that it knows.
+        /// The leader that this controller reported.
         leader: NodeId,
     },
     /// The copy and the target belong to different clusters.
     #[error("{} belongs to cluster {theirs}, but this node belongs to cluster {own}", path.display())]
     OtherCluster {
-        /// The copy.
+        /// The path of the copy.
         path: PathBuf,
-        /// Its cluster id.
+        /// The copy's cluster id.
         theirs: String,
         /// This node's cluster id.
         own: String,
     },
-    /// The settings, the lock or `meta.properties`.
+    /// The configuration, the directory lock or `meta.properties` caused an error.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The files of the metadata log.
+    /// The files of the metadata log could not be read or written.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
 }
 
-/// A planned recovery. It holds the lock on the metadata directory, so the node cannot start meanwhile.
+/// A planned recovery. It holds the lock on the metadata directory, so the node cannot start while the plan
+/// exists.
 pub struct QuorumRecovery {
     disk: Arc<dyn Disk>,
     directory: LogDirectory,
     properties: MetaProperties,
     source: PathBuf,
     survivor: Survivor,
-    /// Where the target's own copy ends, if that is after the source's end.
+    /// The end offset of the target's own copy, if it is greater than the source's.
     own_later_end: Option<Offset>,
     voter: Voter,
     history_id: HistoryId,
@@ -92,7 +97,10 @@ pub struct QuorumRecovery {
 }
 
 impl QuorumRecovery {
-    /// Plans to make the controller of `config` the only voter. The metadata is its own, or that in the log directory `from`.
+    /// Plans to make the controller described by `config` the only voter.
+    ///
+    /// The metadata comes from the log directory `from` if one is given, and otherwise from the controller's
+    /// own directory.
     pub(crate) async fn plan_on<H: Host>(
         host: &H,
         config: &BrokerConfig,
@@ -118,7 +126,7 @@ impl QuorumRecovery {
             Some(dir) => dir.to_owned(),
             None => target.clone(),
         };
-        // Kafka and Klamm leave a directory with a stray partition's name alone.
+        // Kafka and Klamm both ignore a directory that is named like a stray partition.
         let backup = PartitionDirectory::marked_name(
             METADATA_TOPIC,
             PartitionIndex(0),
@@ -132,7 +140,8 @@ impl QuorumRecovery {
             .await
     }
 
-    /// `voter` has the directory id for a target that has none yet.
+    /// Reads both directories and builds the plan. The directory id in `voter` is used only if the target has
+    /// none yet.
     fn read(
         disk: Arc<dyn Disk>,
         target: &Path,
@@ -201,7 +210,7 @@ impl QuorumRecovery {
     }
 }
 
-/// What was found, and what applying the plan will do.
+/// Describes the metadata that was found and what applying the plan will do.
 impl fmt::Display for QuorumRecovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Survivor { image, epoch, voters } = &self.survivor;

@@ -1,4 +1,4 @@
-//! What a node says of itself when it registers.
+//! Builds the registration that a node sends to the controller.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,10 @@ use klamm_host::Host;
 /// The controller's port in Kafka's shipped configuration.
 const CONTROLLER_PORT: u16 = 9093;
 
-/// The controller listener is not opened on one node, but named: Kafka would open it on this directory.
+/// Returns the name, host and port of each controller listener.
+///
+/// A standalone node does not open a controller listener but still records one, because Kafka would open it
+/// if it ran on this directory.
 pub(super) fn controller_endpoints(config: &BrokerConfig) -> Vec<(String, String, u16)> {
     let named: Vec<_> = config
         .controller_listeners
@@ -40,7 +43,7 @@ pub(super) fn controller_listeners(config: &BrokerConfig) -> Vec<Endpoint> {
     controller_endpoints(config).into_iter().map(endpoint).collect()
 }
 
-/// As a broker. `bound` are the addresses of its listeners.
+/// Builds this node's broker registration. `bound` holds the addresses of its listeners.
 pub(super) fn registration<H: Host>(
     host: &H,
     config: &BrokerConfig,
@@ -64,7 +67,7 @@ pub(super) fn registration<H: Host>(
     NodeRegistration { node: config.node_id, incarnation_id: draw_uuid(host), endpoints, features }
 }
 
-/// What the controller of a cluster or of a single node takes from configuration.
+/// Extracts the controller's settings from the configuration, for a cluster or a standalone node.
 pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
     ControllerSettings {
         node: config.node_id,
@@ -74,22 +77,22 @@ pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
     }
 }
 
-/// The entry by which a node says that it has a feature of ours.
+/// Returns the registration entry that advertises support for a Klamm-specific feature.
 pub(super) fn mark(feature: &str) -> (String, FeatureRange) {
     (feature.to_owned(), FeatureRange { level_min: 0, level_max: 1 })
 }
 
-/// Kafka's number for what a listener speaks.
+/// Returns Kafka's numeric id for the security protocol of `listener`.
 pub(super) fn protocol_of(config: &BrokerConfig, listener: &str) -> i16 {
     config.protocols.get(listener).map_or(0, |protocol| *protocol as i16)
 }
 
-/// An id for a new cluster.
+/// Generates an id for a new cluster.
 pub fn new_cluster_id<H: Host>(host: &H) -> String {
     draw_uuid(host).to_string()
 }
 
-/// An id as Kafka draws them: none that is reserved, none that reads as an option.
+/// Generates a random id as Kafka does, skipping reserved ids and ids that look like a command-line option.
 pub(super) fn draw_uuid<H: Host>(host: &H) -> Uuid {
     loop {
         let id = Uuid::from_random(host.random());

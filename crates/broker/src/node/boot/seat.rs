@@ -1,4 +1,4 @@
-//! Finds this node in its own list of controllers, and so the address at which the others reach it.
+//! Finds this node in the configured list of controllers, and thus the address at which the others reach it.
 
 use std::net::IpAddr;
 
@@ -7,15 +7,16 @@ use klamm_host::Host;
 use super::error::StartError;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, Listener, VoterConfig};
 
-/// A controller's position in its own settings.
+/// This controller's position in the configured list of controllers.
 pub(super) struct Seat {
-    /// Where it is reached.
+    /// The address at which the other nodes reach this controller.
     pub(super) address: HostPort,
     /// The other controllers.
     pub(super) others: Vec<HostPort>,
-    /// The settings name it.
+    /// Whether the list includes this controller.
     pub(super) is_named: bool,
-    /// It is the one that bootstraps a quorum for which no voters are given.
+    /// Whether this controller bootstraps the quorum: it is listed first, and no static voters are
+    /// configured.
     pub(super) founds: bool,
 }
 
@@ -38,7 +39,8 @@ impl Seat {
                     here.push(server);
                 }
             }
-            // A machine that takes every address for its own cannot tell.
+            // If several entries resolve to this machine, as when it can bind any address, the result is
+            // ambiguous.
             named = here.first().copied().filter(|_| here.len() == 1);
         }
         let unknown = || StartError::NoOwnAddress { name: own.name.clone(), port: own.bind.port };
@@ -51,20 +53,20 @@ impl Seat {
     }
 }
 
-/// What a name in the list of controllers stands for.
+/// What a name in the list of controllers resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resolution {
-    /// The name does not resolve, or not yet.
+    /// The name does not resolve, at least not yet.
     Unknown,
-    /// This node, and no other.
+    /// The name resolves only to this node.
     ThisNode,
-    /// This node and others, as a round-robin name does.
+    /// The name resolves to this node and to others, as a round-robin name does.
     Shared,
-    /// Other nodes.
+    /// The name resolves only to other nodes.
     Elsewhere,
 }
 
-/// True if `server` is this node and no other, by the settings or by what its name resolves to.
+/// Returns true if `server` refers only to this node, according to DNS or the configuration.
 pub(super) async fn is_this_node<H: Host>(host: &H, config: &BrokerConfig, server: &HostPort) -> bool {
     match resolve(host, server, config.controller_listeners.first()).await {
         Resolution::ThisNode => true,
@@ -73,7 +75,8 @@ pub(super) async fn is_this_node<H: Host>(host: &H, config: &BrokerConfig, serve
     }
 }
 
-/// Whether a connection to `server` reaches `listener`. Without a listener only the machine is compared.
+/// Determines whether a connection to `server` reaches `listener`. Without a listener, only the machine is
+/// compared.
 pub(super) async fn resolve<H: Host>(host: &H, server: &HostPort, listener: Option<&Listener>) -> Resolution {
     let Ok(addresses) = host.look_up(&server.host).await else { return Resolution::Unknown };
     if listener.is_some_and(|listener| listener.bind.port != server.port) {
@@ -95,7 +98,10 @@ pub(super) async fn resolve<H: Host>(host: &H, server: &HostPort, listener: Opti
     compare(&addresses, &own)
 }
 
-/// Addresses are compared within a family, because a listener on IPv4 is not on its machine's IPv6 address.
+/// Classifies `addresses` against this node's `own` addresses.
+///
+/// Addresses are compared within one family, because an IPv4 listener is not bound to its machine's IPv6
+/// address.
 fn compare(addresses: &[IpAddr], own: &[IpAddr]) -> Resolution {
     let (here, elsewhere): (Vec<&IpAddr>, Vec<&IpAddr>) =
         addresses.iter().partition(|address| own.contains(address));
@@ -109,7 +115,7 @@ fn compare(addresses: &[IpAddr], own: &[IpAddr]) -> Resolution {
     }
 }
 
-/// The controller listener's address according to the settings alone.
+/// Returns the controller listener's address according to the configuration alone.
 fn advertised_address(config: &BrokerConfig) -> Option<HostPort> {
     let own = config.controller_listeners.first()?;
     if own.advertised.is_some() || !own.bind.is_wildcard() {
@@ -129,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_this_nodes_only_if_it_stands_for_no_other() {
+    fn a_name_is_this_node_only_if_it_resolves_to_no_other_node() {
         let of = |addresses: &[&str]| {
             let addresses: Vec<IpAddr> = addresses.iter().map(|text| text.parse().unwrap()).collect();
             compare(&addresses, &["10.0.0.1".parse().unwrap()])

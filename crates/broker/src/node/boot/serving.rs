@@ -1,4 +1,4 @@
-//! From the first image to open partitions: the same wherever the metadata comes from.
+//! Opens the partitions of the first metadata image. This step is the same wherever the metadata comes from.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 use klamm_storage::partition::registry::TopicIndex;
 
-/// What is ready when booting is done.
+/// The components that are ready once the node has booted.
 pub(crate) struct Booted<H: Host> {
     pub(crate) published: Published,
     pub(crate) member: MemberHandle,
@@ -29,18 +29,18 @@ pub(crate) struct Booted<H: Host> {
     pub(crate) identity: BrokerIdentity,
     pub(crate) dirs: Arc<LogDirs>,
     pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
-    /// In a cluster whose controllers are other nodes.
+    /// Present in a cluster whose controllers are other nodes.
     pub(crate) membership: Option<Membership>,
 }
 
-/// The configuration with what is dynamic for this broker, before anything is published.
+/// Returns the configuration including this broker's dynamic settings, for use before any image is published.
 pub(super) fn layers_of(config: &BrokerConfig, image: &MetadataImage) -> ConfigLayers {
     let mut layers = config.layers.clone();
     layers.broker = Arc::new(values(image, &ConfigResource::broker(config.node_id)));
     layers
 }
 
-/// What follows the metadata of `image`, with its partitions open.
+/// Opens the partitions in `image`, and returns the components that follow the metadata from then on.
 pub(super) async fn open_partitions<H: Host>(
     host: &H,
     config: &BrokerConfig,
@@ -73,7 +73,7 @@ pub(super) async fn open_partitions<H: Host>(
     let settle = move || {
         opened.set_strays_aside();
         opened.settle_journals();
-        // Appends begin behind this, and would take what is left.
+        // Fill the reserve files before appends begin, because appends could use up the remaining disk space.
         opened.fill_reserves();
     };
     host.offload(Pool::Flush, settle).await;

@@ -1,7 +1,9 @@
-//! A controller beside others: it makes sure that it harms no quorum, founds one if that is its part, and listens.
+//! Starts a controller in a cluster: checks that it cannot harm an existing quorum, bootstraps a new quorum
+//! if it is responsible for that, and opens the controller listener.
 //!
-//! **Invariant:** an empty directory founds a quorum only after every other listed controller has said that it is empty,
-//! too. A majority is not enough, because the last copy of an earlier cluster may be with a controller that is down.
+//! **Invariant:** a node with an empty directory bootstraps a quorum only after every other listed controller
+//! has reported that it is empty too. A majority is not enough, because the last copy of an earlier cluster
+//! may be on a controller that is down.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -40,26 +42,29 @@ use crate::security::{Caller, Security};
 use klamm_host::{Host, Listener, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
-/// Between two rounds of a founder's questions.
+/// The delay between two rounds of pre-votes from the bootstrapping controller.
 const FOUND_RETRY_MS: u64 = 200;
-/// How long a node that is not in its list of controllers waits for the list's unknown names, and how often it looks.
+/// How long a node that cannot find itself in the list of controllers waits for the remaining names to
+/// resolve.
 const NAME_WAIT_MS_MAX: u64 = 60_000;
+/// How often those names are looked up again.
 const NAME_RETRY_MS: u64 = 500;
-/// The first version with pre-votes.
+/// The first version of the Vote request that supports pre-votes.
 const VOTE_VERSION_MIN: i16 = 2;
 
-/// A controller that takes part.
+/// A controller that participates in the quorum.
 pub(super) struct Voting {
     pub(super) dirs: Arc<LogDirs>,
     pub(super) member: MemberHandle,
     pub(super) observed: watch::Receiver<Observed>,
-    /// Its listener's name, and what that is bound to.
+    /// The name and bound address of its listener.
     pub(super) address: (String, SocketAddr),
-    /// It asks for a vote if it has none.
+    /// Whether it requests to be added as a voter if it is not one.
     pub(super) joins: bool,
 }
 
-/// Opens the directories in `paths`, and takes part in the quorum from here on, also while this node's broker waits for it.
+/// Opens the directories in `paths` and starts participating in the quorum, which continues while this node's
+/// broker waits for the quorum.
 pub(super) async fn vote<H: Host>(
     host: &H,
     config: &BrokerConfig,
@@ -115,7 +120,8 @@ pub(super) async fn vote<H: Host>(
         security: security.clone(),
     };
     ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listener);
-    // Checked while this node listens, so that of two that start together at least one finds the other.
+    // This check runs after the listener is open, so that if two nodes start together, at least one finds the
+    // other.
     let is_sole_voter = matches!(&observed.borrow().voters.all[..], [sole] if sole.node == config.node_id);
     if is_sole_voter {
         starting.refuse_rival_quorum().await?;
@@ -156,12 +162,13 @@ async fn find_seat<H: Host>(
         if host.mono() >= deadline && (!is_first_unknown || has_quorum().await) {
             return seat;
         }
-        progress.set(format!("waiting for {} to resolve, which may name this node", named(&unknown)));
+        progress
+            .set(format!("waiting for {} to resolve, because it may refer to this node", named(&unknown)));
         host.sleep_until(host.mono().plus_ms(NAME_RETRY_MS)).await;
     }
 }
 
-/// What is known before anything is written.
+/// The state of a starting controller before it has written anything.
 struct Starting<'a, H> {
     host: &'a H,
     config: &'a BrokerConfig,
@@ -178,13 +185,13 @@ impl<H: Host> Starting<'_, H> {
         Voter { node, directory, endpoints: vec![(name, address.host.clone(), address.port)] }
     }
 
-    /// Who votes while the log names nobody; of those the id alone counts.
+    /// Returns the voters to use while the log contains no voter set. Only their node ids identify them.
     fn static_voters(&self, found: Option<&Found>) -> Result<Vec<Voter>, StartError> {
         let alone = [(self.config.node_id, self.seat.address.clone())];
         let voters = match &self.past {
-            // The settings are out of date.
+            // The quorum is already dynamic, so the configured voters are out of date.
             Past::Empty if found.is_some_and(|found| found.is_dynamic) => &[],
-            // A single node that is to become one of several.
+            // A standalone node is being turned into the first controller of a cluster.
             Past::Static(known) if *known == [self.config.node_id] && self.voter.voters.is_empty() => {
                 &alone[..]
             }
@@ -197,7 +204,8 @@ impl<H: Host> Starting<'_, H> {
         Ok(voters.iter().map(|(node, address)| self.voter(*node, DirectoryId::UNASSIGNED, address)).collect())
     }
 
-    /// Two sets of static voters may each have a majority.
+    /// Checks that `known` equals the configured static voters. Two different sets could each form a
+    /// majority.
     fn check_voters(
         &self,
         who: &dyn std::fmt::Display,
@@ -212,7 +220,8 @@ impl<H: Host> Starting<'_, H> {
         }
     }
 
-    /// Another controller, if one answers; where none ever will, that is said at once.
+    /// Returns the cluster description from the first other controller that responds, if any. Fails
+    /// immediately if retrying cannot help.
     async fn ask_others(&self) -> Result<Option<Found>, StartError> {
         let others = &self.seat.others;
         match ask_controllers(self.host, self.quorum, self.caller, others).await {
@@ -223,7 +232,8 @@ impl<H: Host> Starting<'_, H> {
         }
     }
 
-    /// What the directories say, else who founds the cluster, else another controller.
+    /// Determines the cluster id from the directories, else from the configuration, else from another
+    /// controller.
     async fn cluster_id(&self, found: Option<&Found>) -> Result<String, StartError> {
         let Self { host, config, seat, .. } = self;
         let cluster_id = agreed_cluster(*host, config, found).await?;
@@ -233,7 +243,8 @@ impl<H: Host> Starting<'_, H> {
         match cluster_id {
             Some(id) => Ok(id),
             None if seat.others.is_empty() => Ok(new_cluster_id(*host)),
-            // Who founds a cluster says so: two nodes that drew an id each would found two.
+            // The operator must supply the id, because two nodes that each generated one would bootstrap two
+            // clusters.
             None => Err(StartError::NoClusterId { id: new_cluster_id(*host) }),
         }
     }
@@ -243,7 +254,7 @@ impl<H: Host> Starting<'_, H> {
         if !found.is_ours {
             return Err(StartError::KafkasQuorum { server: found.server.to_string() });
         }
-        // This process does not listen yet.
+        // This process is not listening yet, so any response from its address comes from another process.
         if let Some((_, at)) = found.voters.iter().find(|(voter, _)| *voter == node)
             && let Ok(twin) =
                 ask_controllers(self.host, self.quorum, self.caller, std::slice::from_ref(at)).await
@@ -251,7 +262,7 @@ impl<H: Host> Starting<'_, H> {
         {
             return Err(StartError::Twin { node, cluster_id: twin.cluster_id, at: at.to_string() });
         }
-        // Who has voted before is held to its own past instead.
+        // A node that already has quorum state is checked against that state instead.
         let are_static = !found.is_dynamic && !found.voters.is_empty() && !self.voter.voters.is_empty();
         if are_static && self.past == Past::Empty {
             self.check_voters(&found.server, found.voters.iter().map(|(node, _)| *node))?;
@@ -259,7 +270,8 @@ impl<H: Host> Starting<'_, H> {
         Ok(())
     }
 
-    /// For the only voter of a log: none of the listed controllers may belong to a quorum with another leader or sole voter.
+    /// Checks, for the only voter of a log, that no listed controller belongs to a quorum with a different
+    /// leader or sole voter.
     async fn refuse_rival_quorum(&self) -> Result<(), StartError> {
         let ask = |server| ask_controllers(self.host, self.quorum, self.caller, std::slice::from_ref(server));
         for found in join_all(self.seat.others.iter().map(ask)).await.into_iter().flatten() {
@@ -274,10 +286,11 @@ impl<H: Host> Starting<'_, H> {
         Ok(())
     }
 
-    /// Asks the quorum's leader for its history before this node takes part. Votes carry no history id, so the others might
-    /// otherwise elect this node.
+    /// Checks that the quorum's leader has the same history id before this node participates. Votes carry no
+    /// history id, so the others might otherwise elect this node.
     async fn refuse_other_history(&self) -> Result<(), StartError> {
-        let (disk, dir) = (self.host.disk(), self.config.metadata_log_dir.join(METADATA_DIRECTORY));
+        let disk = self.host.disk();
+        let dir = self.config.metadata_log_dir.join(METADATA_DIRECTORY);
         let path = dir.clone();
         let Some(own) = self.host.offload(Pool::Flush, move || history::read(&*disk, &dir)).await? else {
             return Ok(());
@@ -299,13 +312,16 @@ impl<H: Host> Starting<'_, H> {
         Ok(())
     }
 
-    /// The first one named asks the others whether they would vote for an empty log, which only the empty do.
+    /// Bootstraps the quorum if this is the first listed controller and all controllers are empty.
+    ///
+    /// This node sends the others a pre-vote for an empty log, which only an empty controller grants.
     async fn found_if_due(&self, dirs: &LogDirs, own: &Voter, progress: &Progress) -> Result<(), StartError> {
         let Self { host, seat, .. } = self;
         if !seat.founds || self.past != Past::Empty {
             return Ok(());
         }
-        let (candidate, epoch) = (ReplicaKey { node: own.node, directory: own.directory }, LeaderEpoch(0));
+        let candidate = ReplicaKey { node: own.node, directory: own.directory };
+        let epoch = LeaderEpoch(0);
         let vote = Vote { candidate, voter: None, epoch, last_epoch: epoch, end: Offset(0), is_pre: true };
         let request = &vote.request(dirs.cluster_id());
         let ask = |server: HostPort| {
@@ -320,27 +336,32 @@ impl<H: Host> Starting<'_, H> {
             let silent: Vec<HostPort> = silent.map(|(server, _)| server.clone()).collect();
             let replies: Vec<Reply> = answers.into_iter().flatten().collect();
             if replies.iter().any(|reply| reply.error == ErrorCode::InconsistentClusterId) {
-                // It has started since, and this says so with both ids.
+                // A controller of another cluster has started since the first check. Repeating the check
+                // reports both ids.
                 self.cluster_id(self.ask_others().await?.as_ref()).await?;
             } else if replies.iter().any(|reply| !reply.is_granted && reply.leader.epoch > epoch) {
                 return Ok(());
             } else if replies.iter().any(|reply| !reply.is_granted) {
-                // Another node may be about to bootstrap the quorum, or may have given that up.
+                // Another node may be about to bootstrap the quorum, or may have abandoned the attempt.
                 if self.ask_others().await?.is_some_and(|found| !found.voters.is_empty()) {
                     return Ok(());
                 }
                 progress.set(
-                    "another controller is bootstrapping the cluster; if this lasts, check that \
+                    "another controller is bootstrapping the cluster; if this persists, check that \
                      controller.quorum.bootstrap.servers is identical on all nodes",
                 );
                 host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;
                 continue;
             } else if silent.is_empty() {
-                let (disk, dir, own, now) = (host.disk(), dirs.metadata_path(), own.clone(), host.wall());
+                let disk = host.disk();
+                let dir = dirs.metadata_path();
+                let own = own.clone();
+                let now = host.wall();
                 return Ok(host.offload(Pool::Flush, move || past::found(&*disk, &dir, own, now)).await?);
             }
             progress.set(format!(
-                "waiting for {}: a new cluster starts once all its controllers are up, with the same list in the same order",
+                "waiting for {}: a new cluster starts once all its controllers are running and list \
+                 the same controllers in the same order",
                 named(&silent)
             ));
             host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;

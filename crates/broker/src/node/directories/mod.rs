@@ -1,4 +1,5 @@
-//! The tasks that follow the log directories: partitions that move between them, and directories that fill up or fail.
+//! The tasks that manage the log directories: they move partitions between directories, and handle
+//! directories that fill up or fail.
 
 pub(crate) mod moving;
 pub(crate) mod space;

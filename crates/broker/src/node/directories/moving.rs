@@ -1,11 +1,11 @@
-//! Moves partitions to other log directories, one after the other, while they are written.
+//! Moves partitions between log directories, one at a time, while they continue to accept writes.
 //!
-//! Copies until little is missing, then takes the log away, copies the rest, and lets the applier open
-//! the partition where it lies now. Producers that come in between are told NOT_LEADER_OR_FOLLOWER and try again,
-//! as after any change of leadership; what they were acknowledged is in the copy.
+//! The task copies a log until little remains. It then closes the log, copies the rest, and has the applier
+//! reopen the partition in its new directory. In between, producers receive `NOT_LEADER_OR_FOLLOWER` and
+//! retry, as they do after any change of leadership. Every acknowledged record is in the copy.
 //!
-//! `replica.alter.log.dirs.io.max.bytes.per.second` bounds the copying. A stop leaves a `-future` directory, and the next
-//! start begins that move anew.
+//! `replica.alter.log.dirs.io.max.bytes.per.second` limits the copy rate. A shutdown leaves a `-future`
+//! directory, and the next startup restarts that move from the beginning.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,9 +20,9 @@ use klamm_storage::log_dirs::{Future, Move, PartitionKey};
 use klamm_storage::partition::Partition;
 use klamm_storage::throttle::Throttle;
 
-/// Copied in one job where it may block.
+/// The number of bytes that one blocking job copies.
 const STEP_BYTES: u64 = 8 << 20;
-/// With so little missing the log is closed: a few milliseconds' worth of copying.
+/// The log is closed once no more than this remains, which takes a few milliseconds to copy.
 const REST_BYTES_MAX: u64 = 1 << 20;
 
 const RATE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
@@ -32,7 +32,7 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
     loop {
         while let Some((key, wanted)) = broker.dirs.next_move() {
             if let Err(error) = move_one(&broker, &key, &wanted, &stop).await {
-                tracing::error!(topic = %key.0, partition = %key.1, %error, "a move to another log directory failed");
+                tracing::error!(topic = %key.0, partition = %key.1, %error, "failed to move the partition to another log directory");
                 broker.dirs.note_error(&error);
             }
             if *stop.borrow() {
@@ -70,7 +70,9 @@ async fn move_partition<H: Host>(
     wanted: &Arc<Move>,
     stop: &watch::Receiver<bool>,
 ) -> Result<(), LogError> {
-    let (dirs, of_copy, to) = (broker.dirs.clone(), partition.clone(), wanted.clone());
+    let dirs = broker.dirs.clone();
+    let of_copy = partition.clone();
+    let to = wanted.clone();
     let mark = Uuid(broker.host.random());
     let begun = broker.host.offload(Pool::Flush, move || dirs.begin_copy(&of_copy, &to, mark)).await;
     let (copy, future) = begun?;
@@ -89,13 +91,15 @@ async fn move_partition<H: Host>(
         }
         return Ok(());
     };
-    let (dirs, of_copy) = (broker.dirs.clone(), partition.clone());
+    let dirs = broker.dirs.clone();
+    let of_copy = partition.clone();
     let (completed, future) = broker
         .host
         .offload(Pool::Flush, move || (dirs.complete_move(&of_copy, log, copy, &future, mark), future))
         .await;
     broker.dirs.reopen(partition.topic_id, partition.index);
-    // Where it lies is recorded after that, so that a metadata log that fails does not keep it closed.
+    // The new directory is recorded after the partition is reopened, so that a failing metadata log cannot
+    // keep it closed.
     broker.follower.reopen().await;
     partition.waiters.changed();
     match completed {
@@ -111,7 +115,7 @@ async fn move_partition<H: Host>(
     }
 }
 
-/// Copies until little is missing; `None` if the move is taken back or the broker stops.
+/// Copies until little remains. Returns `None` if the move is cancelled or the broker stops.
 async fn catch_up<H: Host>(
     broker: &Arc<Broker<H>>,
     partition: &Arc<Partition>,
@@ -121,7 +125,7 @@ async fn catch_up<H: Host>(
 ) -> Result<Option<LogCopy>, LogError> {
     let mut throttle = Throttle::default();
     loop {
-        // Without a follower nobody would open the partition again.
+        // Without the metadata follower, nothing would reopen the partition.
         let is_lost = partition.is_offline()
             || broker.dirs.target_of(wanted).is_offline()
             || broker.follower.has_ended();
@@ -152,7 +156,7 @@ async fn catch_up<H: Host>(
         if left? <= REST_BYTES_MAX {
             return Ok(Some(copy));
         }
-        // Retention takes segments out of the copy, too.
+        // Retention also removes segments from the copy, so the count can decrease.
         let copied = copy.copied_bytes().saturating_sub(copied_before);
         let until = throttle.note(copied, bytes_per_second as f64, broker.host.mono());
         let mut stopping = stop.clone();
@@ -163,7 +167,8 @@ async fn catch_up<H: Host>(
     }
 }
 
-/// How often the log has been truncated, read while no truncation is in progress. Returns `None` once it is closed.
+/// Returns how often the log has been truncated, read while no truncation is in progress. Returns `None` once
+/// the log is closed.
 async fn settled_generation<H: Host>(broker: &Broker<H>, partition: &Arc<Partition>) -> Option<u64> {
     partition.with_log(&broker.host, |log| log.view().limits().generation).await
 }

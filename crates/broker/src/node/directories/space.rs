@@ -1,7 +1,9 @@
-//! Finds out when a log directory is full, and has the other replicas take over meanwhile (docs/adr/0010-full-disk.md).
+//! Detects full log directories, and has other replicas take over until there is space again
+//! (docs/adr/0010-full-disk.md).
 //!
-//! While a directory is full, the broker asks the controller to take its replicas there out of their ISRs, and then stops
-//! fetching for them. The controller never shrinks an ISR below its minimum for this, so reads and deletions keep working.
+//! While a directory is full, the broker requests that the controller remove the replicas in it from their
+//! ISRs, and then stops fetching for them. The controller never shrinks an ISR below its minimum for this, so
+//! reads and deletions keep working.
 
 use std::sync::Arc;
 
@@ -49,7 +51,8 @@ pub(crate) async fn run<H: Host>(
             && !std::mem::replace(&mut has_warned, true)
         {
             tracing::warn!(
-                "this controller cannot move leadership away from a full disk; free space, or stop this broker to hand it over"
+                "the controller cannot move leadership away from a full disk; free some space, or \
+                 stop this broker to hand over leadership"
             );
         }
     }
@@ -68,7 +71,7 @@ async fn check<H: Host>(broker: &Broker<H>, dir: &Arc<DirState>) {
     }
 }
 
-/// The partitions that this broker cannot write, although it shares their ISR with other brokers.
+/// Returns the partitions that this broker cannot write, although it shares their ISR with other brokers.
 fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
     let topics = broker.topics.load();
     let mut found = Vec::new();
@@ -81,7 +84,7 @@ fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
             let is_unwritable = match local.replica(*index) {
                 // A leader waits until its successor has all its records. The successor may be full, too.
                 Ok(replica) => !replica.is_writable() && (!replica.is_led() || replica.is_committed()),
-                // For instance, there was no space to create it.
+                // The replica is offline, for example because there was no space to create it.
                 Err(missing) => missing == Missing::Offline,
             };
             found.extend(is_unwritable.then_some((topic.id, *index)));

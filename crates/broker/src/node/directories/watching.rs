@@ -1,11 +1,11 @@
-//! Follows the log directories: tells the controller what it must know of them, and takes failed ones out of service.
+//! Watches the log directories, reports their state to the controller, and takes failed ones out of service.
 //!
-//! A directory fails by [`DirState::fail`](klamm_storage::log_dir::DirState::fail). From that call on its partitions
-//! answer KAFKA_STORAGE_ERROR; here they lose their logs, so that nothing is written any more, who waits
-//! for them is answered, and the controller takes their leader away (KIP-858).
+//! A directory fails through [`DirState::fail`](klamm_storage::log_dir::DirState::fail). From that call on,
+//! its partitions return `KAFKA_STORAGE_ERROR`. This task then closes their logs so that nothing more is
+//! written, wakes the requests that wait on them, and has the controller move their leadership (KIP-858).
 //!
-//! **Invariant:** a partition's directory is reported until the controller has confirmed it. Otherwise the partition would
-//! keep its leader when that directory fails.
+//! **Invariant:** a partition's directory is reported until the controller has confirmed it. Otherwise the
+//! partition would keep its leader when that directory fails.
 
 use std::sync::Arc;
 
@@ -16,10 +16,11 @@ use tokio::sync::watch;
 use crate::broker::Broker;
 use klamm_host::{Host, Pool};
 
-/// How often reserves are refilled, and what has failed is tried again: opening partitions, and reports to the controller.
+/// How often reserve files are refilled and failed work is retried: opening partitions and reporting to the
+/// controller.
 const RETRY_MS: u64 = 5_000;
 
-/// Runs until the broker stops, or cannot go on: then `lost` says why.
+/// Runs until the broker stops. If the broker cannot continue, sends the reason to `fatal_error` and returns.
 pub(crate) async fn run<H: Host>(
     broker: Arc<Broker<H>>,
     identity: BrokerIdentity,
@@ -76,7 +77,7 @@ async fn close_offline<H: Host>(broker: &Arc<Broker<H>>) {
             }
         }
     }
-    // Whoever still renames files there holds them up, and nobody waits for that.
+    // Dropping a log can block while another job renames files in its directory, so do it in the background.
     let host = broker.host.clone();
     broker.host.spawn("closing", async move { host.offload(Pool::Flush, move || drop(logs)).await });
 }
@@ -84,10 +85,11 @@ async fn close_offline<H: Host>(broker: &Arc<Broker<H>>) {
 /// Returns true if the controller has accepted the report.
 async fn tell<H: Host>(broker: &Arc<Broker<H>>, question: Question<Result<(), ApiError>>) -> bool {
     let deadline = broker.host.mono().plus_ms(RETRY_MS);
-    // Without a metadata log the broker reports itself not ready: nothing to add here.
+    // If the metadata log has failed, the broker already reports that it is not ready, so there is nothing to
+    // log.
     let Ok(result) = broker.controller.ask_by(&broker.host, deadline, question).await else { return false };
     if let Err(error) = &result {
-        tracing::error!(?error, "the controller rejects a report about the log directories");
+        tracing::error!(?error, "the controller rejected a report about the log directories");
     }
     result.is_ok()
 }
