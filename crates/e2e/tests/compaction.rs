@@ -1,5 +1,5 @@
-//! A compacted topic ends with the last values, as librdkafka reads it, and Kafka's own tool
-//! finds no fault in its files.
+//! Tests that a compacted topic keeps the last value of each key, as read by librdkafka, and that Kafka's
+//! dump tool finds no errors in its files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,11 @@ use rdkafka::topic_partition_list::Offset;
 
 const DUMP_LOG: &str = "org.apache.kafka.tools.DumpLogSegments";
 const KEYS: usize = 97;
-/// Enough for several segments of the smallest size that a topic may have.
+/// Enough to fill several segments of the minimum size.
 const RECORDS: usize = 6_000;
 
-/// Every seventh is a tombstone. No two are alike, so that segments of compressed batches fill too.
+/// Returns the value of a record. Every seventh record is a tombstone. The values are pseudorandom, so that
+/// compressed batches also fill segments.
 fn value(number: usize) -> Option<Vec<u8>> {
     let mut state = number as u64 + 1;
     let noise = std::iter::repeat_with(move || {
@@ -33,7 +34,7 @@ fn key(number: usize) -> String {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn the_last_values_stay_and_kafka_finds_no_fault() {
+fn compaction_keeps_the_last_values_and_writes_valid_files() {
     let data = broker::folder();
     let broker = Options::new(data.path()).set("log.cleaner.backoff.ms", 100).start();
     let topic = clients::unique_topic("compacted");
@@ -50,7 +51,8 @@ fn the_last_values_stay_and_kafka_finds_no_fault() {
     for (round, setting) in all.into_iter().enumerate() {
         let producer = clients::producer(&broker.bootstrap(), &[setting, ("linger.ms", "10")]);
         for number in round * RECORDS / 4..(round + 1) * RECORDS / 4 {
-            let (key, value) = (key(number), value(number));
+            let key = key(number);
+            let value = value(number);
             let record: BaseRecord<'_, [u8], [u8], _> =
                 BaseRecord::with_opaque_to(&topic, Box::new(number)).partition(0).key(key.as_bytes());
             clients::send(&producer, if let Some(value) = &value { record.payload(value) } else { record });
@@ -59,25 +61,26 @@ fn the_last_values_stay_and_kafka_finds_no_fault() {
         clients::flush(&producer);
     }
     let checkpoint = data.path().join("cleaner-offset-checkpoint");
-    // All but the segment that is being written.
+    // Wait until every segment except the active one is compacted.
     wait::until("the log to be compacted", || {
         let text = std::fs::read_to_string(&checkpoint).ok()?;
         let end: usize = text.lines().last()?.rsplit(' ').next()?.parse().ok()?;
         (end > RECORDS * 3 / 5).then_some(())
     });
     let records = clients::read_partition(&broker.bootstrap(), &topic, 0, Offset::Beginning);
-    assert!(records.len() < RECORDS * 3 / 5, "{} records are left", records.len());
+    assert!(records.len() < RECORDS * 3 / 5, "{} records remain after compaction", records.len());
     assert!(records.is_sorted_by(|a, b| a.offset() < b.offset()));
     let mut seen = BTreeMap::new();
     for record in &records {
         let number = usize::try_from(record.offset()).expect("an offset");
-        let (key, value) = (key(number), value(number));
+        let key = key(number);
+        let value = value(number);
         assert_eq!((record.key(), record.payload()), (Some(key.as_bytes()), value.as_deref()));
         seen.insert(key, value);
     }
     assert_eq!(seen, last);
     assert!(broker.stop_gracefully().success());
-    let Some(tools) = Tools::need("the_last_values_stay_and_kafka_finds_no_fault") else { return };
+    let Some(tools) = Tools::need("compaction_keeps_the_last_values_and_writes_valid_files") else { return };
     check_files(&tools, &data.path().join(format!("{topic}-0")));
 }
 
@@ -96,7 +99,10 @@ fn check_files(tools: &Tools, folder: &Path) {
     let dump =
         |extension: &str, more: &str| tools.run(DUMP_LOG, &["--files", &of(extension), more], b"").success();
     let batches = dump("log", "--deep-iteration");
-    assert!(batches.contains("deleteHorizonMs: OptionalLong["), "a tombstone has a horizon: {batches}");
+    assert!(
+        batches.contains("deleteHorizonMs: OptionalLong["),
+        "a tombstone should have a delete horizon: {batches}"
+    );
     let times = dump("timeindex", "--deep-iteration");
     let indexes = dump("index", "--deep-iteration");
     for dumped in [batches, times, indexes] {

@@ -1,4 +1,4 @@
-//! The web console. What is done with it stands in `console/`, in Python.
+//! Tests the web console. The scenarios are the Python scripts in `console/`.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -19,7 +19,7 @@ fn desk(programs: &[&str]) -> Option<Desk> {
     Desk::new().filter(|_| programs.iter().all(|program| skip::need("console", program).is_some()))
 }
 
-/// `variables` as a shell takes them.
+/// Runs a Python script from `console/`. `variables` holds environment assignments in shell syntax.
 fn run(desk: &Desk, variables: &str, script: &str) {
     let Some(python) = python::need_with("console", &[SELENIUM]) else { return };
     let line = format!("PATH=$PWD:$PATH {variables} exec \"$0\" -B \"$1\"/tests/console/{script}");
@@ -30,7 +30,7 @@ fn run(desk: &Desk, variables: &str, script: &str) {
 
 #[test]
 #[ignore = "interop: needs Java, Python and Chromium"]
-fn a_first_day_by_keyboard_on_pages_that_pass_axe() {
+fn a_first_session_works_by_keyboard_and_every_page_passes_axe() {
     let Some(desk) = desk(&["chromium", "chromedriver", "npm"]) else { return };
     desk.sh(&format!("tar xzf $(npm pack --silent --prefer-offline {AXE})"));
     run(&desk, "AXE=package/axe.min.js", "browser.py scripts");
@@ -38,7 +38,7 @@ fn a_first_day_by_keyboard_on_pages_that_pass_axe() {
 
 #[test]
 #[ignore = "interop: needs Java, Python and Chromium"]
-fn the_same_beside_kafka_without_javascript() {
+fn the_console_works_against_kafka_without_javascript() {
     let Some(desk) = desk(&["chromium", "chromedriver"]) else { return };
     let settings = [("authorizer.class.name", AUTHORIZER), ("super.users", "User:ANONYMOUS")];
     let mut kafka = Server::new(Product::Kafka(&desk.tools), desk.folder.path(), None, &settings);
@@ -48,19 +48,19 @@ fn the_same_beside_kafka_without_javascript() {
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn edges() {
+fn the_console_handles_edge_cases() {
     Desk::new().inspect(|desk| run(desk, "", "edges.py"));
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn rights_within_klamm() {
+fn the_embedded_console_enforces_acls() {
     Desk::new().inspect(|desk| rights(desk, false));
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn rights_beside_kafka() {
+fn the_standalone_console_enforces_kafkas_acls() {
     Desk::new().inspect(|desk| rights(desk, true));
 }
 
@@ -76,10 +76,8 @@ fn rights(desk: &Desk, is_kafka: bool) {
         ("klamm.lag.interval.ms", "300"),
         ("log.dirs", &desk.path("data")),
     ];
-    let (node, logins) = (
-        Node::new(&desk.tools, desk.folder.path(), Layout::Static, 1, &settings),
-        SocketAddr::from(([127, 0, 0, 1], broker::reserve_port())),
-    );
+    let node = Node::new(&desk.tools, desk.folder.path(), Layout::Static, 1, &settings);
+    let logins = SocketAddr::from(([127, 0, 0, 1], broker::reserve_port()));
     node.add_listener("SASL_PLAINTEXT", logins);
     let running = if is_kafka { Err((node.format(), node.start_kafka())) } else { Ok(node.klamm().start()) };
     let url = running.as_ref().map(|it| it.console()).unwrap_or_default();
@@ -88,10 +86,11 @@ fn rights(desk: &Desk, is_kafka: bool) {
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn the_first_line_follows_a_cluster_that_loses_a_node() {
+fn the_overview_headline_reflects_the_loss_of_a_node() {
     let Some(desk) = desk(&["curl"]) else { return };
     let mut cluster = Cluster::start(&[Product::Klamm; 3], desk.folder.path(), false, &[]);
-    let (klamm, url) = (format!("KLAMM_BOOTSTRAP_SERVER={} klamm", cluster.bootstrap()), cluster.console(0));
+    let klamm = format!("KLAMM_BOOTSTRAP_SERVER={} klamm", cluster.bootstrap());
+    let url = cluster.console(0);
     let shows = |path: &str, words: &str| {
         wait::until(words, || {
             desk.sh(&format!("curl -s '{url}c/local/{path}?format=json'")).contains(words).then_some(())

@@ -1,5 +1,6 @@
-//! A byte that changed in a closed segment while the broker was stopped: librdkafka gets everything before it, then an
-//! error, never the bytes; and everything behind it once the reader seeks there.
+//! Tests a byte that is corrupted in a closed segment while the broker is stopped. librdkafka receives every
+//! record before the corrupt batch and then an error, but never the corrupt bytes. After seeking past the
+//! batch, it receives all later records.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
@@ -21,11 +22,11 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_changed_byte_is_never_served_and_everything_around_it_is() {
+fn a_corrupt_batch_is_never_served_but_all_other_records_are() {
     if broker::outside().is_some() {
         return skip::note(
-            "a_changed_byte_is_never_served_and_everything_around_it_is",
-            "the broker's files are not ours to change",
+            "a_corrupt_batch_is_never_served_but_all_other_records_are",
+            "cannot modify the files of an external broker",
         );
     }
     let folder = broker::folder();
@@ -60,14 +61,14 @@ fn a_changed_byte_is_never_served_and_everything_around_it_is() {
     drop(file);
 
     let broker = options.start();
-    // librdkafka's own check is off: what the broker sends would be taken for records.
+    // librdkafka's CRC check is disabled, so it would accept any corrupt records that the broker sent.
     let consumer = clients::consumer(&broker.bootstrap(), &[("check.crcs", "false")]);
     clients::assign(&consumer, "t", 0, Offset::Beginning);
     let deadline = Instant::now() + LIMIT;
     let mut next = 0;
     let mut error_count = 0;
     while error_count < 2 {
-        assert!(Instant::now() < deadline, "no error in time: {}", broker.output());
+        assert!(Instant::now() < deadline, "timed out waiting for an error: {}", broker.output());
         match consumer.poll(Duration::from_millis(100)) {
             None => {}
             Some(Ok(message)) => {
@@ -79,13 +80,13 @@ fn a_changed_byte_is_never_served_and_everything_around_it_is() {
             Some(Err(error)) => panic!("offset {next}: {error}"),
         }
     }
-    assert!(next > 300, "nearly half a segment lies before it, but only {next} records came");
+    assert!(next > 300, "nearly half a segment precedes the corrupt byte, but only {next} records arrived");
     drop(consumer);
 
     let output = broker.output();
     let line =
         output.lines().find(|line| line.contains("CORRUPT_MESSAGE")).unwrap_or_else(|| panic!("{output}"));
-    assert_eq!(output.matches("readable_from").count(), 1, "told once: {output}");
+    assert_eq!(output.matches("readable_from").count(), 1, "the corruption should be logged once: {output}");
     assert!(line.contains("00000000000000000000.log") && line.contains("a wrong CRC"), "{line}");
     let readable_from: i64 = line
         .split("readable_from=")
@@ -93,7 +94,10 @@ fn a_changed_byte_is_never_served_and_everything_around_it_is() {
         .and_then(|rest| rest.split(' ').next())
         .and_then(|number| number.parse().ok())
         .unwrap_or_else(|| panic!("{line}"));
-    assert!(readable_from > next && readable_from < next + 100, "one batch is lost: {next}, {readable_from}");
+    assert!(
+        readable_from > next && readable_from < next + 100,
+        "only one batch should be lost: {next}, {readable_from}"
+    );
     let behind = clients::read_partition(&broker.bootstrap(), "t", 0, Offset::Offset(readable_from));
     assert_eq!(behind.len(), RECORDS - usize::try_from(readable_from).expect("an offset"));
     for (message, offset) in behind.iter().zip(readable_from..) {

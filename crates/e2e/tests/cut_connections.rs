@@ -1,8 +1,9 @@
-//! An idempotent producer over connections that are cut: before the request is whole, behind it, before its answer, in
-//! the answer, and with a request on its way that arrives later. Every record is there once, in order, at the offset
-//! that was acknowledged.
+//! Tests an idempotent producer whose connections are dropped: during a request, after it, before its
+//! response, during the response, or with the request still in flight so that it arrives late. Every record
+//! must be stored exactly once, in order, at its acknowledged offset.
 //!
-//! `KLAMM_CUT_RECORDS` (20,000) and `KLAMM_CUT_SEED` (1) ask for more, or for other cuts.
+//! `KLAMM_CUT_RECORDS` (default 20,000) sets the number of records, and `KLAMM_CUT_SEED` (default 1) selects
+//! where connections are dropped.
 
 use klamm_e2e::broker;
 use klamm_e2e::clients::{self, Deliveries};
@@ -27,7 +28,7 @@ fn idempotent_produce_is_exactly_once_from_the_page_cache() {
 
 fn produce_under_cuts(name: &str, durability: &str) {
     if broker::outside().is_some() {
-        return skip::note(name, "the broker would have to advertise the proxy");
+        return skip::note(name, "an external broker does not advertise the proxy");
     }
     let count = number_from_environment("KLAMM_CUT_RECORDS", 20_000);
     let seed = number_from_environment("KLAMM_CUT_SEED", 1);
@@ -37,18 +38,18 @@ fn produce_under_cuts(name: &str, durability: &str) {
     eprintln!("{durability}, seed {seed}: {tally:?}, {cuts:?}");
     assert!(tally.is_exactly(count), "{count} sent, seed {seed}: {tally:?}");
     for kind in Cut::ALL {
-        assert!(cuts.contains_key(&kind), "no cut of the kind {kind:?}: {cuts:?}");
+        assert!(cuts.contains_key(&kind), "no connection was dropped at {kind:?}: {cuts:?}");
     }
 }
 
-/// Produce.
+/// The API key of Produce.
 const PRODUCE: &[i16] = &[0];
 
 #[test]
-fn a_batch_that_arrives_behind_its_transactions_abort_begins_none() {
-    let name = "a_batch_that_arrives_behind_its_transactions_abort_begins_none";
+fn a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction() {
+    let name = "a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction";
     if broker::outside().is_some() {
-        return skip::note(name, "the broker would have to advertise the proxy");
+        return skip::note(name, "an external broker does not advertise the proxy");
     }
     let folder = broker::folder();
     let proxy_port = broker::reserve_port();
@@ -61,11 +62,11 @@ fn a_batch_that_arrives_behind_its_transactions_abort_begins_none() {
     clients::create_topic(&bootstrap, &topic, 1, &[]);
     let producer: ThreadedProducer<Deliveries> = clients::config(&bootstrap)
         .set("transactional.id", &topic)
-        // Tries again only when it is all over.
+        // The backoff is long enough that the producer does not retry during the test.
         .set("retry.backoff.ms", "20000")
         .set("retry.backoff.max.ms", "20000")
         .create_with_context(Deliveries::default())
-        .expect("make a producer");
+        .expect("create a producer");
     producer.init_transactions(clients::TIMEOUT).expect("init");
     producer.begin_transaction().expect("begin");
     let record =
@@ -74,11 +75,11 @@ fn a_batch_that_arrives_behind_its_transactions_abort_begins_none() {
     wait::until("a late batch", || proxy.cuts().get(&Cut::Late).copied());
     producer.abort_transaction(clients::TIMEOUT).expect("abort");
     proxy.hold_late(false);
-    wait::until("its answer", || (proxy.late_answered() > 0).then_some(()));
+    wait::until("the response to the late batch", || (proxy.late_answered() > 0).then_some(()));
     for isolation in ["read_committed", "read_uncommitted"] {
         let consumer = clients::consumer(&bootstrap, &[("isolation.level", isolation)]);
         let (_, end) = consumer.fetch_watermarks(&topic, 0, clients::TIMEOUT).expect("watermarks");
-        // The abort's marker is all there is.
+        // The log contains only the abort marker.
         assert_eq!(end, 1, "{isolation}");
     }
 }

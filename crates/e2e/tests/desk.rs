@@ -1,4 +1,4 @@
-//! A folder to run shell scripts in.
+//! A temporary directory in which tests run shell scripts.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,7 +10,7 @@ use klamm_e2e::process::{self, Finished};
 use klamm_e2e::{binary, skip};
 use tempfile::TempDir;
 
-/// Kafka's tools, with their classes.
+/// Kafka's tools, with their main classes.
 const TOOLS: &[(&str, &str)] = &[
     ("topics", "TopicCommand"),
     ("configs", "ConfigCommand"),
@@ -34,7 +34,8 @@ pub const AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAutho
 pub const PLAIN: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";
 pub const SCRAM: &str = "org.apache.kafka.common.security.scram.ScramLoginModule";
 pub const LIMIT: Duration = Duration::from_secs(240);
-/// `authority NAME`, and `issue NAME AUTHORITY SUBJECT [OPTION…]`, which leaves key and certificate in `NAME.pem`.
+/// Shell functions for certificates. `authority NAME` creates a CA. `issue NAME AUTHORITY SUBJECT [OPTION…]`
+/// issues a certificate and writes it, with its key, to `NAME.pem`.
 const FUNCTIONS: &str = r#"
 ec='-newkey ec -pkeyopt ec_paramgen_curve:P-256'
 authority() { openssl req -x509 $ec -nodes -subj /CN=$1 -keyout $1.key -out $1.crt; }
@@ -45,7 +46,8 @@ issue() {
 }
 "#;
 
-/// A folder with the authority `ca` and the identity `server`, in which `klamm` and Kafka's tools are at hand.
+/// A directory for shell scripts, with `klamm` and Kafka's tools on the `PATH`. It contains a CA named `ca`
+/// and a certificate named `server`.
 pub struct Desk {
     pub folder: TempDir,
     pub tools: Tools,
@@ -64,7 +66,7 @@ impl Desk {
                 &this.tools.script(&format!("org.apache.kafka.tools.{class}")),
             );
         }
-        std::os::unix::fs::symlink(binary::klamm(), this.path("klamm")).expect("make a link");
+        std::os::unix::fs::symlink(binary::klamm(), this.path("klamm")).expect("create a symlink");
         this.sh("for tool in *.txt; do install $tool kafka-${tool%txt}sh; done; authority ca; issue server ca /CN=server");
         Some(this)
     }
@@ -103,7 +105,7 @@ impl Desk {
         Options::new(&self.folder.path().join("data")).set("listeners", format!("{protocol}://127.0.0.1:0"))
     }
 
-    /// Writes `USER.properties`, for Java.
+    /// Writes `USER.properties`, the client configuration with which Java tools authenticate as `user`.
     pub fn write_login(&self, user: &str, mechanism: &str) {
         let module = if mechanism == "PLAIN" { PLAIN } else { SCRAM };
         let text = format!(

@@ -1,8 +1,14 @@
-//! Exactly-once over real processes: clients copy in transactions while the broker is killed and suspended, and what
-//! was done and seen is judged. `klamm_e2e::exactly_once` says what is asked.
+//! Tests exactly-once semantics with real processes. Clients copy records in transactions while the broker is
+//! killed and suspended, and the resulting history is checked. See `klamm_e2e::exactly_once` for the
+//! requirements.
 //!
-//! `KLAMM_EOS_ROUNDS` (2, and 1 over cut connections), `KLAMM_EOS_SEED` (1) and `KLAMM_EOS_FAULTS` (4, in each round)
-//! ask for more; the program `eos_check` runs single rounds again, and the same against Kafka.
+//! These variables control the run:
+//!
+//! - `KLAMM_EOS_ROUNDS`: the number of rounds (default 2, or 1 with dropped connections)
+//! - `KLAMM_EOS_SEED`: the seed (default 1)
+//! - `KLAMM_EOS_FAULTS`: the number of faults in each round (default 4)
+//!
+//! The `eos_check` binary can repeat individual rounds and run the same check against Kafka.
 
 use klamm_e2e::broker;
 use klamm_e2e::exactly_once::faults::Kinds;
@@ -21,12 +27,12 @@ fn transactions_are_exactly_once_under_kills_and_suspensions() {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn transactions_are_exactly_once_over_cut_connections() {
-    run("transactions_are_exactly_once_over_cut_connections", true, 1, 1);
+fn transactions_are_exactly_once_with_dropped_connections() {
+    run("transactions_are_exactly_once_with_dropped_connections", true, 1, 1);
 }
 
 #[test]
-fn r32_transactions_are_exactly_once_while_the_nodes_of_a_cluster_come_and_go() {
+fn cluster_transactions_are_exactly_once_under_node_faults() {
     let series = Series {
         product: Product::Klamm,
         seed: 1,
@@ -44,9 +50,9 @@ fn r32_transactions_are_exactly_once_while_the_nodes_of_a_cluster_come_and_go() 
 
 fn run(name: &str, cuts: bool, first_round: u64, rounds: u64) {
     if broker::outside().is_some() {
-        return skip::note(name, "the broker is not ours to kill");
+        return skip::note(name, "cannot kill an external broker");
     }
-    // Without Java, Kafka's own copier is missed and the rest takes place.
+    // Without Java, the test still runs, but without Kafka's own copier.
     let tools = Tools::need(name);
     let folder = broker::folder();
     let series = Series {

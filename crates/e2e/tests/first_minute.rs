@@ -1,4 +1,5 @@
-//! The first minute with the binary: what goes wrong is said in one clear line, and stopping is clean.
+//! Tests a user's first minute with the binary. Each startup error is reported in one clear line, and
+//! shutdown is clean.
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients;
@@ -16,20 +17,24 @@ use std::time::{Duration, Instant};
 const LIMIT: Duration = Duration::from_secs(30);
 const CLEAN_MARKER: &str = ".kafka_cleanshutdown";
 
-/// Starts what cannot start, and checks that it ends quickly with one clear line naming `words`.
+/// Runs a command that cannot start, and asserts that it exits quickly with one error line that contains all
+/// `words`.
 fn refused(command: &mut Command, words: &[&str]) {
     let Finished { status, stdout, stderr } = run(command, b"", LIMIT);
-    assert!(!status.success(), "it started\nstdout:\n{stdout}\nstderr:\n{stderr}");
-    assert!(status.code().is_some(), "ended by a signal: {status}\n{stderr}");
-    assert!(!stderr.contains("panicked at"), "a panic is not a message:\n{stderr}");
+    assert!(!status.success(), "the broker started\nstdout:\n{stdout}\nstderr:\n{stderr}");
+    assert!(status.code().is_some(), "terminated by a signal: {status}\n{stderr}");
+    assert!(!stderr.contains("panicked at"), "expected an error message, but the broker panicked:\n{stderr}");
     let lines: Vec<&str> = stderr.lines().collect();
-    let [line] = lines[..] else { panic!("not one line but:\n{stderr}") };
+    let [line] = lines[..] else { panic!("expected one line, but got:\n{stderr}") };
     assert!(line.starts_with("klamm: "), "{line}");
-    assert!(words.iter().all(|word| line.contains(word)), "the line does not say all of {words:?}:\n{line}");
-    assert!(stdout.is_empty(), "nothing serves, so nothing is announced:\n{stdout}");
+    assert!(
+        words.iter().all(|word| line.contains(word)),
+        "the line does not contain all of {words:?}:\n{line}"
+    );
+    assert!(stdout.is_empty(), "a failed start should print no banner:\n{stdout}");
 }
 
-/// A directory that a broker has used and left cleanly, and the folder that keeps it alive.
+/// Returns a temporary directory and, inside it, the data directory of a broker that has shut down cleanly.
 fn used_directory() -> (tempfile::TempDir, std::path::PathBuf) {
     let folder = broker::folder();
     let data = folder.path().join("data");
@@ -38,7 +43,7 @@ fn used_directory() -> (tempfile::TempDir, std::path::PathBuf) {
 }
 
 #[test]
-fn the_readmes_first_message_needs_no_klamm_on_the_path() {
+fn the_readme_example_works_without_klamm_on_the_path() {
     let broker = Broker::start();
     let checkout = broker::folder();
     fs::create_dir_all(checkout.path().join("target/release")).unwrap();
@@ -53,21 +58,22 @@ fn the_readmes_first_message_needs_no_klamm_on_the_path() {
 
 #[test]
 fn a_command_waits_for_a_broker_that_is_starting() {
-    let (folder, port) = (broker::folder(), broker::reserve_port());
+    let folder = broker::folder();
+    let port = broker::reserve_port();
     let mut list = Command::new(klamm_e2e::binary::klamm())
         .args(["topic", "list", "-vv", "--timeout", "60s", "-b", &format!("127.0.0.1:{port}")])
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
     let mut log = BufReader::new(list.stderr.take().unwrap()).lines().map(Result::unwrap);
-    assert!(log.any(|line| line.contains("refused")), "the first attempt fails");
+    assert!(log.any(|line| line.contains("refused")), "the first attempt should fail");
     let _broker = Options::new(folder.path()).port(port).start();
     let rest: Vec<String> = log.collect();
     assert!(list.wait().unwrap().success(), "{rest:#?}");
 }
 
 #[test]
-fn a_taken_port_is_named() {
+fn the_error_for_a_port_in_use_names_the_port() {
     let folder = broker::folder();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("its address").port();
@@ -77,15 +83,15 @@ fn a_taken_port_is_named() {
     );
 }
 
-/// With what was asked for, and a free port in it.
+/// The suggested command keeps the original arguments and uses a free port.
 #[test]
-fn a_taken_port_comes_with_a_line_to_copy() {
+fn the_error_for_a_port_in_use_suggests_a_working_command() {
     let folder = broker::folder();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("its address").port();
     let data = folder.path().join("data");
     let refused = run(&mut Options::new(&data).port(port).command(), b"", LIMIT);
-    let (_, line) = refused.stderr.split_once("To use a free one: ").expect("a line to copy");
+    let (_, line) = refused.stderr.split_once("To use a free one: ").expect("a suggested command");
     assert!(line.contains(data.to_str().expect("UTF-8")) && !line.contains(&format!(":{port}")), "{line}");
     let mut copied = Command::new("/bin/sh")
         .args(["-c", &format!("exec {line}")])
@@ -100,13 +106,13 @@ fn a_taken_port_comes_with_a_line_to_copy() {
 }
 
 #[test]
-fn the_http_port_says_to_people_what_it_is() {
+fn the_http_root_page_describes_the_broker() {
     let folder = broker::folder();
     let broker = Options::new(&folder.path().join("data")).default_http().start();
     let line = broker.line_with(&["http", "/metrics"]);
     let address = line.split("http://").nth(1).and_then(|rest| rest.split('/').next()).expect("an address");
     let mut stream = TcpStream::connect(address).expect("connect");
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").expect("ask");
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").expect("send the request");
     let mut page = String::new();
     stream.read_to_string(&mut page).expect("a page");
     for part in ["200 OK", "text/html", "Klamm", &broker.bootstrap(), "/metrics"] {
@@ -114,9 +120,10 @@ fn the_http_port_says_to_people_what_it_is() {
     }
 }
 
-/// Nobody who has something on 8080 has asked for metrics there.
+/// A user who runs something else on port 8080 and has not configured the HTTP listener should not get an
+/// error.
 #[test]
-fn a_taken_default_port_for_http_gives_way_to_a_free_one() {
+fn the_default_http_port_falls_back_to_a_free_one() {
     let folder = broker::folder();
     let _taken = TcpListener::bind("127.0.0.1:8080");
     let broker = Options::new(&folder.path().join("data")).default_http().start();
@@ -126,7 +133,7 @@ fn a_taken_default_port_for_http_gives_way_to_a_free_one() {
 }
 
 #[test]
-fn a_locked_directory_is_named() {
+fn the_error_for_a_locked_directory_names_it() {
     let folder = broker::folder();
     let data = folder.path().join("data");
     let _first = Options::new(&data).start();
@@ -141,9 +148,9 @@ fn a_killed_broker_leaves_no_lock() {
     assert!(options.start().stop_gracefully().success());
 }
 
-/// What an operator reads after a crash, in a file or a journal: words, no control characters.
+/// Operators read this log line in a file or the system journal, so it must contain no control characters.
 #[test]
-fn a_start_after_a_kill_says_so_in_plain_text() {
+fn a_start_after_a_kill_logs_the_unclean_shutdown_in_plain_text() {
     let folder = broker::folder();
     let data = folder.path().join("data");
     let options = Options::new(&data);
@@ -160,7 +167,7 @@ fn a_start_after_a_kill_says_so_in_plain_text() {
 }
 
 #[test]
-fn a_bad_log_filter_is_named() {
+fn the_error_for_a_bad_log_filter_names_it() {
     let folder = broker::folder();
     let mut command = Options::new(&folder.path().join("data")).command();
     command.env("KLAMM_LOG", "klamm_broker=loud");
@@ -171,7 +178,7 @@ fn a_bad_log_filter_is_named() {
 fn a_directory_of_another_node_is_refused() {
     let (_folder, data) = used_directory();
     refused(&mut Options::new(&data).set("node.id", 77).command(), &["node.id", "77"]);
-    // Nothing was changed by trying.
+    // The failed attempt did not change the directory.
     assert!(Options::new(&data).start().stop_gracefully().success());
 }
 
@@ -179,16 +186,16 @@ fn a_directory_of_another_node_is_refused() {
 fn a_directory_of_another_cluster_is_refused() {
     let (_folder, data) = used_directory();
     let (_other_folder, other) = used_directory();
-    // Two directories of two clusters cannot serve one broker.
+    // One broker cannot use directories from two different clusters.
     let both = format!("{},{}", data.display(), other.display());
     refused(&mut Options::new(Path::new(&both)).command(), &["cluster"]);
 }
 
 #[test]
-fn a_directory_with_something_else_is_refused_and_left_alone() {
+fn a_directory_with_unrelated_files_is_refused_and_left_unchanged() {
     let folder = broker::folder();
     let data = folder.path().join("data");
-    fs::create_dir(&data).expect("make a directory");
+    fs::create_dir(&data).expect("create a directory");
     fs::write(data.join("diary.txt"), "dear diary").expect("write a file");
     refused(&mut Options::new(&data).command(), &[data.to_str().expect("UTF-8"), "meta.properties"]);
     let names: Vec<_> =
@@ -197,22 +204,22 @@ fn a_directory_with_something_else_is_refused_and_left_alone() {
 }
 
 #[test]
-fn an_unreadable_directory_is_named() {
+fn the_error_for_an_unreadable_directory_names_it() {
     let folder = broker::folder();
     let data = folder.path().join("data");
     if rustix::process::geteuid().is_root() {
-        // Root reads everything: a file in the directory's place is refused to it as well.
+        // Root can read any directory, so put a file at the path instead, which also fails for root.
         fs::write(&data, "not a directory").expect("write a file");
     } else {
-        fs::create_dir(&data).expect("make a directory");
-        fs::set_permissions(&data, fs::Permissions::from_mode(0o000)).expect("lock it up");
+        fs::create_dir(&data).expect("create a directory");
+        fs::set_permissions(&data, fs::Permissions::from_mode(0o000)).expect("remove the permissions");
     }
     refused(&mut Options::new(&data).command(), &[data.to_str().expect("UTF-8")]);
-    fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).expect("open it again");
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).expect("restore the permissions");
 }
 
 #[test]
-fn a_bad_value_is_named_with_what_is_allowed() {
+fn the_error_for_a_bad_value_names_the_setting_and_the_value() {
     let folder = broker::folder();
     let options = Options::new(&folder.path().join("data"));
     refused(&mut options.clone().set("num.partitions", 0).command(), &["num.partitions", "0"]);
@@ -220,11 +227,14 @@ fn a_bad_value_is_named_with_what_is_allowed() {
     let mut no_value = options.command();
     no_value.args(["--set", "num.partitions"]);
     refused(&mut no_value, &["num.partitions"]);
-    assert!(!folder.path().join("data/meta.properties").exists(), "a refused start leaves nothing behind");
+    assert!(
+        !folder.path().join("data/meta.properties").exists(),
+        "a failed start should not format the directory"
+    );
 }
 
 #[test]
-fn a_bad_value_in_a_file_is_named_with_its_line() {
+fn the_error_for_a_bad_value_in_a_file_names_the_line() {
     let folder = broker::folder();
     let file = folder.path().join("server.properties");
     fs::write(&file, "# a comment\nnode.id=1\nlog.segment.bytes=tiny\n").expect("write the file");
@@ -237,15 +247,15 @@ fn a_bad_value_in_a_file_is_named_with_its_line() {
 }
 
 #[test]
-fn an_unknown_key_is_a_warning_with_the_nearest_known_one() {
+fn an_unknown_key_logs_a_warning_that_suggests_the_closest_key() {
     let folder = broker::folder();
     let broker = Options::new(&folder.path().join("data")).set("num.partition", 3).start();
     broker.line_with(&["num.partition is", "num.partitions"]);
 }
 
-/// Asking for security and getting none is worse than not starting.
+/// Running without the configured security would be worse than not starting.
 #[test]
-fn security_that_is_not_there_stops_the_start() {
+fn an_unsupported_authorizer_prevents_startup() {
     let folder = broker::folder();
     let options = Options::new(&folder.path().join("data"));
     let authorizer = options.clone().set("authorizer.class.name", "com.example.NoSuchAuthorizer");
@@ -263,8 +273,8 @@ fn a_bare_command_prints_help() {
 }
 
 #[test]
-fn who_is_asked_to_stop_does_so_cleanly() {
-    // Whoever runs this under nohup has all of it ignore the last one, the broker as well.
+fn termination_signals_cause_a_clean_shutdown() {
+    // Under `nohup`, the broker inherits an ignored SIGHUP, so that signal cannot be tested.
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap_or_default();
     let is_hangup_ignored = ignored.trim().ends_with(['1', '3', '5', '7', '9', 'b', 'd', 'f']);
@@ -274,26 +284,26 @@ fn who_is_asked_to_stop_does_so_cleanly() {
         let data = folder.path().join("data");
         let options = Options::new(&data);
         let broker = options.start();
-        assert!(!data.join(CLEAN_MARKER).exists(), "a running broker is not clean");
+        assert!(!data.join(CLEAN_MARKER).exists(), "a running broker should have no clean shutdown marker");
         produce(&broker, "kept");
-        // What asks a Java process for a dump of its threads ends nothing.
+        // SIGQUIT, which makes a JVM dump its threads, must not stop the broker.
         broker.signal(Signal::QUIT);
         let status = broker.signal_and_wait(signal);
         assert_eq!(status.code(), Some(0), "{signal:?}");
         assert!(data.join(CLEAN_MARKER).exists(), "{signal:?}: no {CLEAN_MARKER}");
         let broker = options.start();
-        assert!(!data.join(CLEAN_MARKER).exists(), "the next start takes the marker away");
+        assert!(!data.join(CLEAN_MARKER).exists(), "the next start should remove the marker");
         let offset = rdkafka::topic_partition_list::Offset::Beginning;
         assert_eq!(clients::read_partition(&broker.bootstrap(), "kept", 0, offset).len(), 10);
     }
 }
 
-/// A client that waits for records does not hold the stop up.
+/// A client that is waiting for records must not delay shutdown.
 #[test]
 fn a_waiting_fetch_does_not_delay_the_stop() {
     let broker = Broker::start();
     if broker.process_id().is_none() {
-        return skip::note("a_waiting_fetch_does_not_delay_the_stop", "the broker is not ours to stop");
+        return skip::note("a_waiting_fetch_does_not_delay_the_stop", "cannot stop an external broker");
     }
     produce(&broker, "idle");
     let consumer = clients::consumer(
@@ -306,7 +316,7 @@ fn a_waiting_fetch_does_not_delay_the_stop() {
     assert_eq!(count, 10);
     let begun = Instant::now();
     assert!(broker.stop_gracefully().success());
-    assert!(begun.elapsed() < Duration::from_secs(5), "the stop took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(5), "shutdown took {:?}", begun.elapsed());
 }
 
 fn produce(broker: &Broker, topic: &str) {

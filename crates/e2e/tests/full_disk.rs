@@ -1,4 +1,5 @@
-//! A disk that is full to the last byte, with everything on it, is emptied by its users.
+//! Tests that users can free space by deleting topics when the disk that holds all of the broker's data is
+//! completely full.
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, Delivery};
@@ -9,14 +10,14 @@ use rdkafka::admin::AdminOptions;
 use rdkafka::producer::{BaseRecord, Producer};
 
 const DISK_MIB: u32 = 48;
-/// No power of two, so that some of the last MiB is used as well.
+/// Not a power of two, so that part of the last MiB is also used.
 const VALUE_BYTES: usize = 300_000;
 
-/// For records that have room, and for those that may have none.
+/// The delivery timeouts for records that fit on the disk, and for records that may not.
 const PATIENT_MS: &str = "60000";
 const SHORT_MS: &str = "2000";
 
-/// Sends so many records; how many were taken.
+/// Sends `count` records and returns how many were acknowledged.
 fn produce(broker: &Broker, topic: &str, count: usize, timeout_ms: &str) -> usize {
     let settings = [("message.timeout.ms", timeout_ms), ("enable.idempotence", "false")];
     let producer = clients::producer(&broker.bootstrap(), &settings);
@@ -32,10 +33,10 @@ fn produce(broker: &Broker, topic: &str, count: usize, timeout_ms: &str) -> usiz
 
 #[test]
 #[ignore = "interop: needs unshare and nsenter"]
-fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
-    const NAME: &str = "a_topic_is_deleted_on_a_full_disk_and_after_restarts_there";
+fn a_topic_can_be_deleted_after_a_restart_on_a_full_disk() {
+    const NAME: &str = "a_topic_can_be_deleted_after_a_restart_on_a_full_disk";
     if broker::outside().is_some() {
-        return skip::note(NAME, "the broker is not ours to start");
+        return skip::note(NAME, "cannot start an external broker");
     }
     let Some(disk) = SmallDisk::mount(NAME, DISK_MIB) else { return };
     let options = Options::new(&disk.path().join("data"));
@@ -50,7 +51,7 @@ fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
         disk.fill();
         assert_eq!(produce(&broker, "kept", 1, SHORT_MS), 0);
         if is_stopped {
-            assert!(broker.stop_gracefully().success(), "a full disk is no reason for an unclean stop");
+            assert!(broker.stop_gracefully().success(), "a full disk should not prevent a clean shutdown");
         } else {
             broker.kill_9();
         }
@@ -59,9 +60,11 @@ fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
         assert_eq!(produce(&broker, "kept", 1, SHORT_MS), 0);
         wait_for_gauge(&broker, "1");
         let admin = clients::admin(&broker.bootstrap());
-        let deleted = clients::block_on(admin.delete_topics(&[topic], &AdminOptions::new())).expect("asked");
+        let deleted =
+            clients::block_on(admin.delete_topics(&[topic], &AdminOptions::new())).expect("delete topics");
         assert_eq!(deleted, [Ok(topic.to_owned())]);
-        // The broker probes for space with a temporary file. A disk that is filled beside that file does not stay full.
+        // The broker probes for space with a temporary file. If the disk is filled while that file exists, it
+        // does not stay full.
         wait_for_gauge(&broker, "0");
         assert_eq!(produce(&broker, "kept", 1, PATIENT_MS), 1);
     }
@@ -69,7 +72,5 @@ fn a_topic_is_deleted_on_a_full_disk_and_after_restarts_there() {
 
 fn wait_for_gauge(broker: &Broker, value: &str) {
     let has_value = |line: &str| line.starts_with("klamm_log_directory_full{") && line.ends_with(value);
-    wait::until("the gauge of a full disk", || {
-        broker.http_get("/metrics").lines().any(has_value).then_some(())
-    });
+    wait::until("the full-disk gauge", || broker.http_get("/metrics").lines().any(has_value).then_some(()));
 }

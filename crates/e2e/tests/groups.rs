@@ -1,7 +1,9 @@
-//! Six consumers of three client libraries in one group read a real file, while members are killed and added.
+//! Tests a group of six consumers from three client libraries. The group reads the lines of a real file while
+//! members are killed and added.
 //!
-//! kcat is librdkafka, the console consumer is Java's client, and kafka-python is neither. All speak the classic
-//! protocol, and only the `range` strategy is known to all three.
+//! kcat uses librdkafka, the console consumer uses the Java client, and kafka-python is an independent
+//! implementation. All use the classic protocol, and `range` is the only assignment strategy that all three
+//! support.
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, unique_topic};
@@ -14,14 +16,14 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Lines between two looks at the members.
+/// The number of lines to send between two checks of the members.
 const FEW: usize = 120;
 const MANY: usize = 10_000;
 const PARTITIONS: i32 = 12;
 const LIMIT: Duration = Duration::from_secs(180);
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Prints partition, tab and line of every record.
+/// A consumer that prints the partition and value of every record, separated by a tab.
 const PYTHON: &str = "
 import sys
 from kafka import KafkaConsumer
@@ -52,7 +54,7 @@ impl Member {
         Self { child, lines }
     }
 
-    /// As by `kill -9`: it says goodbye to nobody.
+    /// Kills the member with SIGKILL, so that it does not leave the group.
     fn kill(&mut self) {
         self.child.kill().expect("kill a member");
         self.child.wait().expect("wait for a member");
@@ -66,7 +68,7 @@ impl Drop for Member {
     }
 }
 
-/// How members of each library are started.
+/// Starts group members with each client library.
 struct Libraries {
     tools: Tools,
     kcat: PathBuf,
@@ -118,8 +120,8 @@ impl Libraries {
 
 #[test]
 #[ignore = "interop: needs Java, Python and kcat"]
-fn every_line_is_processed_while_members_come_and_go() {
-    let name = "every_line_is_processed_while_members_come_and_go";
+fn every_line_is_consumed_while_members_are_killed_and_added() {
+    let name = "every_line_is_consumed_while_members_are_killed_and_added";
     let Some(tools) = Tools::need(name) else { return };
     let Some(kcat) = skip::need(name, "kcat") else { return };
     let Some(python) = python::need(name) else { return };
@@ -130,14 +132,18 @@ fn every_line_is_processed_while_members_come_and_go() {
             Options::new(&folder.path().join("data")).set("group.initial.rebalance.delay.ms", 200).start()
         }
     };
-    let (topic, group) = (unique_topic("file"), unique_topic("readers"));
+    let topic = unique_topic("file");
+    let group = unique_topic("readers");
     clients::create_topic(&broker.bootstrap(), &topic, PARTITIONS, &[]);
     let with = Libraries { tools, kcat, python, bootstrap: broker.bootstrap(), topic, group };
     let mut members = vec![with.kcat(), with.kcat(), with.java(), with.java(), with.python(), with.python()];
 
     let mut file = File::open(&with);
-    // Every library has its part before the first member dies.
-    file.send_until(|| members.iter().all(|member| !member.lines.text().is_empty()), "all have read");
+    // Every member must have consumed records before the first one is killed.
+    file.send_until(
+        || members.iter().all(|member| !member.lines.text().is_empty()),
+        "all members have consumed records",
+    );
     for doomed in [0, 2, 4] {
         members[doomed].kill();
     }
@@ -145,7 +151,7 @@ fn every_line_is_processed_while_members_come_and_go() {
     members.extend([with.kcat(), with.java(), with.python()]);
     file.send_until(
         || members.iter().all(|member| !member.lines.text().is_empty()),
-        "the new ones have read",
+        "the new members have consumed records",
     );
     members[1].kill();
     file.send(MANY);
@@ -164,10 +170,10 @@ fn every_line_is_processed_while_members_come_and_go() {
         std::thread::sleep(LOOK_INTERVAL);
         (missing() == 0).then_some(())
     });
-    assert!(done.is_some(), "{} of {} lines reached nobody", missing(), lines.len());
+    assert!(done.is_some(), "{} of {} lines were not consumed", missing(), lines.len());
 }
 
-/// A file that every machine has, sent line by line, each with its number.
+/// Produces the numbered lines of a file that every checkout has.
 struct File {
     text: String,
     producer: BaseProducer,
@@ -186,7 +192,7 @@ impl File {
         }
     }
 
-    /// Sends so many more lines, evenly over the partitions, and waits for all answers.
+    /// Sends `count` more lines, spread evenly over the partitions, and waits for their acknowledgements.
     fn send(&mut self, count: usize) {
         let begin = self.sent.len();
         let numbered = self.text.lines().cycle().enumerate().skip(begin).take(count);
@@ -194,16 +200,16 @@ impl File {
         for (number, line) in self.sent.iter().enumerate().skip(begin) {
             let partition = i32::try_from(number % PARTITIONS as usize).expect("a partition");
             let record = BaseRecord::<(), _>::to(&self.topic).partition(partition).payload(line);
-            self.producer.send(record).map_err(|(error, _)| error).expect("room in the queue");
+            self.producer.send(record).map_err(|(error, _)| error).expect("the producer queue has space");
         }
         self.producer.flush(LIMIT).expect("every line is acknowledged");
     }
 
-    /// Goes on until what is awaited has happened: whoever joins late reads what comes then.
+    /// Keeps sending until `condition` holds, so that members that join late also have records to read.
     fn send_until(&mut self, mut has_happened: impl FnMut() -> bool, what: &str) {
         let deadline = Instant::now() + LIMIT;
         while !has_happened() {
-            assert!(Instant::now() < deadline, "waited {LIMIT:?} until {what}");
+            assert!(Instant::now() < deadline, "timed out after {LIMIT:?} waiting until {what}");
             self.send(FEW);
             std::thread::sleep(LOOK_INTERVAL);
         }

@@ -1,4 +1,4 @@
-//! Kafka's own command line tools (Java) against the broker, and on the files it leaves.
+//! Runs Kafka's own Java command-line tools against the broker and on the files that it writes.
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, unique_topic};
@@ -21,7 +21,7 @@ const DELETE_RECORDS: &str = "org.apache.kafka.tools.DeleteRecordsCommand";
 const API_VERSIONS: &str = "org.apache.kafka.tools.BrokerApiVersionsCommand";
 const DUMP_LOG: &str = "org.apache.kafka.tools.DumpLogSegments";
 
-/// Runs a tool against a broker and returns what it printed; it must succeed.
+/// Runs a tool against a broker, asserts that it succeeds, and returns its standard output.
 fn tool(tools: &Tools, class: &str, broker: &Broker, arguments: &[&str], stdin: &str) -> String {
     let bootstrap = broker.bootstrap();
     let mut all = vec!["--bootstrap-server", &bootstrap];
@@ -35,10 +35,10 @@ fn the_quick_start_works_as_written() {
     let Some(tools) = Tools::need("the_quick_start_works_as_written") else { return };
     let broker = Broker::start();
     let topic = unique_topic("quick");
-    // A folder that looks like the distribution's.
+    // Imitate the directory layout of Kafka's distribution.
     let distribution = broker::folder();
     let scripts = distribution.path().join("bin");
-    std::fs::create_dir(&scripts).expect("make bin");
+    std::fs::create_dir(&scripts).expect("create bin");
     for (name, class) in [
         ("kafka-topics.sh", TOPICS),
         ("kafka-console-producer.sh", PRODUCER),
@@ -47,7 +47,8 @@ fn the_quick_start_works_as_written() {
     ] {
         let script = scripts.join(name);
         std::fs::write(&script, tools.script(class)).expect("write a script");
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("may run");
+        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))
+            .expect("make the script executable");
     }
     let outputs: Vec<String> = commands_of("docs/quick-start.md", "bin/kafka-")
         .iter()
@@ -59,7 +60,7 @@ fn the_quick_start_works_as_written() {
         })
         .collect();
     let [created, _, records, of_group, end] = &outputs[..] else {
-        panic!("the page has other commands: {outputs:?}")
+        panic!("the page has unexpected commands: {outputs:?}")
     };
     assert!(created.contains(&format!("Created topic {topic}.")), "{created}");
     assert_eq!(records, "1\n2\n3\n4\n5\n");
@@ -69,8 +70,8 @@ fn the_quick_start_works_as_written() {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn topics_and_configurations() {
-    let Some(tools) = Tools::need("topics_and_configurations") else { return };
+fn kafkas_tools_manage_topics_and_configurations() {
+    let Some(tools) = Tools::need("kafkas_tools_manage_topics_and_configurations") else { return };
     let broker = Broker::start();
     let topic = unique_topic("java");
     let run = |class: &str, arguments: &[&str]| tool(&tools, class, &broker, arguments, "");
@@ -107,8 +108,8 @@ fn topics_and_configurations() {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn console_producer_and_consumer() {
-    let Some(tools) = Tools::need("console_producer_and_consumer") else { return };
+fn the_console_producer_and_consumer_round_trip_every_codec() {
+    let Some(tools) = Tools::need("the_console_producer_and_consumer_round_trip_every_codec") else { return };
     let broker = Broker::start();
     let topic = unique_topic("console");
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
@@ -119,7 +120,7 @@ fn console_producer_and_consumer() {
     for codec in ["none", "gzip", "snappy", "lz4", "zstd"] {
         run(PRODUCER, &[&keyed[..], &["--compression-codec", codec]].concat(), &lines);
     }
-    // A partition and an offset, no group.
+    // Consume from an explicit partition and offset, without a group.
     let from = ["--topic", &topic, "--partition", "0", "--offset", "earliest", "--max-messages", "1000"];
     let format = [
         "--formatter-property",
@@ -146,8 +147,8 @@ fn console_producer_and_consumer() {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn api_versions_are_understood() {
-    let Some(tools) = Tools::need("api_versions_are_understood") else { return };
+fn the_api_versions_tool_reports_usable_versions() {
+    let Some(tools) = Tools::need("the_api_versions_tool_reports_usable_versions") else { return };
     let broker = Broker::start();
     let versions = tool(&tools, API_VERSIONS, &broker, &[], "");
     for api in ["Produce(0)", "Fetch(1)", "ListOffsets(2)", "Metadata(3)", "CreateTopics(19)"] {
@@ -159,13 +160,17 @@ fn api_versions_are_understood() {
     }
 }
 
-/// Kafka's dump tool reads what a broker writes and what a stopped one leaves: a partition's log and the metadata log.
+/// Kafka's dump tool reads the partition log of a running broker, and both the partition log and the metadata
+/// log of a stopped one.
 #[test]
 #[ignore = "interop: needs Java"]
 fn the_dump_tool_reads_our_files() {
     let Some(tools) = Tools::need("the_dump_tool_reads_our_files") else { return };
     if broker::outside().is_some() {
-        return skip::note("the_dump_tool_reads_our_files", "the broker's directory is not ours");
+        return skip::note(
+            "the_dump_tool_reads_our_files",
+            "cannot read the directory of an external broker",
+        );
     }
     let folder = broker::folder();
     let data = folder.path().join("data");
@@ -174,7 +179,7 @@ fn the_dump_tool_reads_our_files() {
     clients::create_topic(&broker.bootstrap(), "dumped", 1, &[("retention.ms", "777000")]);
     let lines: String = (0..50).map(|n| format!("value {n}\n")).collect();
     tool(&tools, PRODUCER, &broker, &["--topic", "dumped"], &lines);
-    // Flushed one by one: room is made ahead of the log's end.
+    // Flushing records one at a time makes the broker preallocate space past the log end.
     clients::create_topic(&broker.bootstrap(), "live", 1, &[]);
     let producer = clients::producer(&broker.bootstrap(), &[]);
     for number in 0..20 {
