@@ -1,8 +1,8 @@
-//! This broker's place in a cluster whose controllers are other nodes: it says that it lives, hears whether it may lead, and
-//! leaves in order.
+//! This broker's membership in a cluster: heartbeats, fencing and controlled shutdown.
 //!
-//! One heartbeat is under way at a time, at a fixed interval; news goes at once, or right behind the one under way (B8).
-//! Deliberately absent: registering, which a start does once.
+//! Heartbeats are sent at a fixed interval, with at most one in flight. A change of state is sent
+//! immediately, or right after the heartbeat in flight. Registration is not handled here, because it happens
+//! once at startup.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,44 +21,49 @@ use crate::kraft::remote::RemoteController;
 use klamm_host::Host;
 use klamm_storage::log_dirs::LogDirs;
 
-/// Between two heartbeats of a broker that wants to go: what holds it may be done at any moment.
+/// The heartbeat interval during controlled shutdown. It is short because the handover may finish at any
+/// moment.
 const LEAVING_INTERVAL_MS: u64 = 200;
-/// So long a broker that wants to go waits for a controller that does not answer: Kafka's would take another one as long to
-/// notice that it is gone, ours notice at once.
+/// How long controlled shutdown waits for a controller that does not respond. A Kafka controller would take
+/// this long to notice that the broker is gone anyway.
 const SILENCE_MS_MAX: u64 = 9_000;
+/// The same wait with Klamm controllers, which notice immediately that a broker is gone.
 const OWN_SILENCE_MS_MAX: u64 = 3_000;
-/// From this version on a heartbeat carries cordoned directories (KIP-1066).
+/// The first BrokerHeartbeat version that carries cordoned directories (KIP-1066).
 const CORDON_VERSION_MIN: i16 = 2;
 
-/// What this broker wants of the controller.
+/// The state that this broker requests from the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wish {
-    /// To stay fenced: its listeners are not open yet.
+    /// Stay fenced, because the listeners are not open yet.
     Wait,
-    /// To lead.
+    /// Be unfenced and lead partitions.
     Serve,
-    /// To stop, once nobody needs it.
+    /// Shut down once leadership has been handed over.
     Leave,
 }
 
-/// How late a heartbeat may be before the broker doubts its metadata. The length of its session is not used for that: the
-/// controller's setting decides it, and a reassignment does not wait for it.
+/// How late a heartbeat may be before the broker stops trusting its metadata.
+///
+/// The session timeout is not used for this, because it is a setting of the controller, and a reassignment
+/// does not wait for it.
 const CONTACT_SLACK_MS: u64 = 1_000;
 
-/// What the controller has said.
+/// The broker's status according to the heartbeat responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Standing {
     is_fenced: bool,
     may_stop: bool,
-    /// The last heartbeat was answered.
+    /// Whether the last heartbeat got a successful response.
     is_heard: bool,
-    /// The time in which heartbeats have been answered without a gap, so that the broker can trust its metadata.
+    /// The period during which heartbeats have succeeded without a gap, so that the broker can trust its
+    /// metadata.
     contact: Range<MonoMs>,
-    /// Why the broker cannot go on, if so.
+    /// The reason why the broker cannot continue, if any.
     lost: Option<String>,
 }
 
-/// The broker's side of it. The heartbeats end with this.
+/// A handle to the heartbeat task. Dropping it stops the heartbeats.
 pub(crate) struct Membership {
     wish: watch::Sender<Wish>,
     standing: watch::Receiver<Standing>,
@@ -66,7 +71,7 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Begins with the heartbeats; the broker stays fenced.
+    /// Starts sending heartbeats. The broker stays fenced until [`Self::unfence`] is called.
     pub(crate) fn start<H: Host>(
         host: &H,
         controller: Arc<RemoteController<H>>,
@@ -102,14 +107,14 @@ impl Membership {
         Self { wish, standing, silence_ms_max }
     }
 
-    /// Asks to be unfenced, and returns once this broker may lead.
+    /// Requests to be unfenced, and waits until this broker may lead partitions.
     pub(crate) async fn serve(&self) {
         self.wish.send_replace(Wish::Serve);
         let _ = self.standing.clone().wait_for(|standing| !standing.is_fenced).await;
     }
 
-    /// Hands everything over that this broker leads; returns once nobody needs it, or no controller is there who could say
-    /// so.
+    /// Performs a controlled shutdown. Waits until leadership of all partitions has been handed over, or
+    /// until no controller is reachable to confirm it.
     pub(crate) async fn leave<H: Host>(&self, host: &H) {
         self.wish.send_replace(Wish::Leave);
         let mut standing = self.standing.clone();
@@ -124,14 +129,15 @@ impl Membership {
             tokio::select! { biased;
                 heard = standing.wait_for(|known| known.is_heard) => if heard.is_err() { return },
                 () = host.sleep_until(host.mono().plus_ms(self.silence_ms_max)) => {
-                    tracing::warn!("no controller answers: what this broker leads is without a leader until others take over");
+                    tracing::warn!("no controller responded to the controlled shutdown; partitions led by this \
+                         broker have no leader until other brokers take over");
                     return;
                 }
             }
         }
     }
 
-    /// Returns when the broker cannot go on, and says why.
+    /// Waits until the broker cannot continue, and returns the reason.
     pub(crate) async fn lost(&self) -> String {
         let mut standing = self.standing.clone();
         match standing.wait_for(|standing| standing.lost.is_some()).await {
@@ -140,16 +146,17 @@ impl Membership {
         }
     }
 
-    /// False if the controller may have given this broker's partitions to others without its knowing.
+    /// Returns `false` if the controller may have moved this broker's partitions to other brokers without its
+    /// knowledge.
     pub(crate) fn is_in_contact(&self, now: MonoMs) -> bool {
         self.standing.borrow().contact.contains(&now)
     }
 
-    /// Why clients should not be sent here, if so.
+    /// Returns the reason why clients should not be routed to this broker, if any.
     pub(crate) fn not_ready_because(&self) -> Option<&'static str> {
         let standing = self.standing.borrow();
         match (standing.is_heard, standing.is_fenced) {
-            (false, _) => Some("no controller answers"),
+            (false, _) => Some("no controller is responding to heartbeats"),
             (true, true) => Some("fenced by the controller"),
             (true, false) => None,
         }
@@ -163,7 +170,7 @@ struct Heartbeats<H: Host> {
     dirs: Arc<LogDirs>,
     identity: BrokerIdentity,
     interval_ms: u64,
-    /// So long the controller may not know of a failed directory (B12).
+    /// How long a failed log directory may remain unreported to the controller.
     failure_ms_max: u64,
     untold_since: Option<MonoMs>,
     has_complained: bool,
@@ -185,7 +192,8 @@ impl<H: Host> Heartbeats<H> {
             let request = self.heartbeat(wish, &offline);
             let answer = self.controller.ask(begun.plus_ms(self.interval_ms), &request).await;
             if answer == Err(Unanswered::Stopped) {
-                let lost = "the metadata log failed, and without it no change of the cluster is followed; look at the disk, then restart";
+                let lost = "the metadata log failed, so this broker cannot apply metadata changes; check the \
+                     disk, then restart the broker";
                 self.told.send_modify(|standing| standing.lost = Some(lost.to_owned()));
                 return;
             }
@@ -197,7 +205,8 @@ impl<H: Host> Heartbeats<H> {
             tokio::select! { biased;
                 changed = self.wished.changed() => if changed.is_err() { return },
                 () = self.controller.directories_changed.notified() => {}
-                // A new controller keeps dead brokers in their ISRs until it knows which others are alive.
+                // Contact a new controller immediately, because it keeps dead brokers in their ISRs until it
+                // knows which others are alive.
                 true = async { observed.wait_for(|it| it.leader.is_some() && it.leader != controller).await.is_ok() } => {}
                 () = self.host.sleep_until(begun.plus_ms(interval_ms)) => {}
             }
@@ -227,13 +236,14 @@ impl<H: Host> Heartbeats<H> {
             if !std::mem::replace(&mut self.has_complained, true) {
                 tracing::warn!(
                     error = error.name(),
-                    "the controller does not take this broker's heartbeats; if the cluster was told to forget it, start it again"
+                    "the controller rejected this broker's heartbeat; if the broker was unregistered, \
+                     restart it"
                 );
             }
         } else if answer.is_some() {
             self.has_complained = false;
         }
-        // STALE_BROKER_EPOCH, too, is only tried again.
+        // Every error is retried, including STALE_BROKER_EPOCH.
         let answer = answer.filter(|answer| answer.error_code == ErrorCode::None.code());
         if answer.is_some() {
             self.untold_since = None;
@@ -257,7 +267,7 @@ impl<H: Host> Heartbeats<H> {
                 standing.may_stop = answer.should_shut_down;
             }
             if is_over {
-                let lost = "a log directory has failed, and no controller could be told of it";
+                let lost = "a log directory failed, and the failure could not be reported to any controller";
                 standing.lost = Some(lost.to_owned());
             }
             *standing != before

@@ -1,5 +1,5 @@
-//! A start on a directory that somebody else wrote, or that was damaged: taken as it is, or
-//! refused and left byte for byte.
+//! Tests of starting on a directory that another implementation wrote, or that is corrupt. The broker either
+//! accepts the directory as it is, or refuses to start and leaves every byte unchanged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ const QUORUM_STATE: &str = "/data/__cluster_metadata-0/quorum-state";
 const DIRECTORY: DirectoryId = DirectoryId(Uuid(0x1234_5678_9abc_4def_8123_4567_89ab_cdef));
 const EPOCH: LeaderEpoch = LeaderEpoch(1);
 
-/// A directory of ours with one topic and one record, stopped cleanly.
+/// Returns the disk of a cleanly stopped broker that has one topic with one record.
 fn directory() -> Arc<MemoryDisk> {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
@@ -59,7 +59,7 @@ fn write(disk: &MemoryDisk, path: &str, bytes: &[u8]) {
     disk.sync_dir(dir.parent().unwrap()).unwrap();
 }
 
-/// Every file with its bytes.
+/// Returns the contents of every file.
 fn files(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![PathBuf::from("/")];
@@ -96,7 +96,7 @@ fn append_control(disk: &MemoryDisk, records: &[ControlRecord]) {
     append_bytes(disk, &encode_control(end_of_log(disk), EPOCH, WallMs(1), records).unwrap().bytes);
 }
 
-/// The refusal of a start, which must have changed nothing.
+/// Returns the error of a start that must fail, and asserts that no file was changed.
 fn refusal(disk: &Arc<MemoryDisk>) -> StartError {
     let before = files(disk);
     let on = disk.clone();
@@ -104,12 +104,12 @@ fn refusal(disk: &Arc<MemoryDisk>) -> StartError {
     sim::run_on(2, on, move |host| async move {
         sender.send(try_start(&host).await.map(drop)).unwrap();
     });
-    let error = receiver.recv().unwrap().expect_err("must not start");
-    assert_eq!(before, files(disk), "a refused start changed a file: {error}");
+    let error = receiver.recv().unwrap().expect_err("the broker must refuse to start");
+    assert_eq!(before, files(disk), "a failed start changed a file: {error}");
     error
 }
 
-/// Starts once and stops; returns what the topic `t` holds.
+/// Starts and stops the broker, and returns the values in topic `t`.
 fn starts(disk: &Arc<MemoryDisk>) -> Vec<String> {
     let (sender, receiver) = std::sync::mpsc::channel();
     sim::run_on(3, disk.clone(), move |host| async move {
@@ -122,7 +122,7 @@ fn starts(disk: &Arc<MemoryDisk>) -> Vec<String> {
 }
 
 #[test]
-fn what_this_build_cannot_lead_is_refused_and_left_as_it_was() {
+fn an_unsupported_cluster_is_rejected_without_changes() {
     let config = ConfigRecord {
         resource_type: 2,
         resource_name: "t".into(),
@@ -147,8 +147,8 @@ fn what_this_build_cannot_lead_is_refused_and_left_as_it_was() {
 }
 
 #[test]
-fn another_voter_is_refused_and_the_directory_left_as_it_was() {
-    let voter = |node, directory| Voter { node: NodeId(node), directory, endpoints: Vec::new() };
+fn a_log_with_other_voters_is_rejected_without_changes() {
+    let voter = |node, id| Voter { node: NodeId(node), directory: id, endpoints: Vec::new() };
     let disk = directory();
     append_control(&disk, &[ControlRecord::KraftVoters(vec![voter(1, DIRECTORY), voter(2, DIRECTORY)])]);
     assert!(refusal(&disk).to_string().contains("voters 1, 2"));
@@ -157,7 +157,7 @@ fn another_voter_is_refused_and_the_directory_left_as_it_was() {
     append_control(&disk, &[ControlRecord::KraftVoters(vec![voter(1, DIRECTORY)])]);
     assert!(refusal(&disk).to_string().contains(&DIRECTORY.to_string()));
 
-    // A static quorum of three, as its file beside the log names it.
+    // A static quorum of three voters, which are listed in `quorum-state`.
     let disk = formatted(None, &[]);
     let change = LeaderChange { leader: NodeId(1), voters: vec![NodeId(1)], granting_voters: Vec::new() };
     let log = encode_control(Offset(0), EPOCH, WallMs(1), &[ControlRecord::LeaderChange(change)]).unwrap();
@@ -171,7 +171,7 @@ fn another_voter_is_refused_and_the_directory_left_as_it_was() {
 }
 
 #[test]
-fn a_record_that_is_not_known_is_refused_in_the_log_and_in_a_snapshot() {
+fn an_unknown_record_is_rejected_in_the_log_and_in_a_snapshot() {
     // Frame version 1, api key 99, version 0.
     let unknown = |at: Offset| {
         let mut builder = BatchBuilder::new().base_offset(at).leader_epoch(EPOCH);
@@ -186,7 +186,7 @@ fn a_record_that_is_not_known_is_refused_in_the_log_and_in_a_snapshot() {
     let disk = directory();
     let id = CheckpointId { end_offset: end_of_log(&disk), epoch: EPOCH };
     let snapshot = Checkpoint::default().encode(EPOCH, WallMs(1), MetadataVersion::LATEST).unwrap();
-    let [header, footer] = &snapshot[..] else { panic!("two batches") };
+    let [header, footer] = &snapshot[..] else { panic!("an empty snapshot has two batches") };
     let path = format!("{DIR}/{}", id.file_name());
     write(&disk, &path, &[&header[..], &unknown(Offset(1)), footer].concat());
     let error = refusal(&disk);
@@ -194,7 +194,7 @@ fn a_record_that_is_not_known_is_refused_in_the_log_and_in_a_snapshot() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_and_a_damaged_middle_refused() {
+fn a_torn_tail_is_truncated_but_corruption_in_the_middle_is_rejected() {
     let disk = directory();
     let whole = read(&disk, LOG);
     let torn = encode_records(
@@ -208,7 +208,7 @@ fn a_torn_tail_is_cut_and_a_damaged_middle_refused() {
     append_bytes(&disk, &torn[0].bytes[..40]);
     assert_eq!(starts(&disk), ["a"]);
     let after = read(&disk, LOG);
-    assert_eq!(after[..whole.len()], whole[..], "what was before the tail stays");
+    assert_eq!(after[..whole.len()], whole[..], "the data before the torn tail is kept");
     assert!(decode_batches(&Bytes::from(after)).all(|batch| batch.is_ok()));
 
     let disk = directory();
@@ -218,16 +218,16 @@ fn a_torn_tail_is_cut_and_a_damaged_middle_refused() {
     let StartError::Metadata(MetadataError::Corrupt { position, .. }) = error else { panic!("{error}") };
     assert_eq!(position, second as u64);
 
-    // A whole batch is missing in the middle.
+    // A whole batch is missing before the end of the log.
     let disk = directory();
     disk.tamper(Path::new(LOG), |log| drop(log.drain(..second))).unwrap();
     let error = refusal(&disk);
     assert!(matches!(error, StartError::Metadata(MetadataError::Corrupt { position: 0, .. })), "{error}");
 }
 
-/// The checksum does not cover a batch's offset: the bytes of the last one may not have been written.
+/// The checksum does not cover a batch's base offset, so those bytes of the last batch may be unwritten.
 #[test]
-fn a_last_batch_without_its_offset_is_a_torn_tail_and_a_later_offset_is_a_gap() {
+fn a_zeroed_last_offset_is_a_torn_tail_but_a_higher_one_is_a_gap() {
     let last = |disk: &MemoryDisk| {
         let bytes = Bytes::from(read(disk, LOG));
         bytes.len() - decode_batches(&bytes).last().unwrap().unwrap().size_bytes
@@ -244,13 +244,14 @@ fn a_last_batch_without_its_offset_is_a_torn_tail_and_a_later_offset_is_a_gap() 
 }
 
 #[test]
-fn a_broken_last_batch_is_a_torn_tail_even_after_a_clean_stop() {
+fn a_corrupt_last_batch_is_a_torn_tail_even_after_a_clean_shutdown() {
     let disk = directory();
     disk.tamper(Path::new(LOG), |log| *log.last_mut().unwrap() ^= 1).unwrap();
     assert_eq!(starts(&disk), ["a"]);
 }
 
-/// What `kafka-storage.sh format` leaves: with a voter `--standalone`, without a static quorum.
+/// Returns a disk as `kafka-storage.sh format` leaves it: with `--standalone` if `voter` is set, and
+/// otherwise for a static quorum.
 fn formatted(voter: Option<Voter>, records: &[MetadataRecord]) -> Arc<MemoryDisk> {
     let disk = Arc::new(MemoryDisk::default());
     disk.create_dir_all(Path::new("/data")).unwrap();
@@ -275,20 +276,20 @@ fn formatted(voter: Option<Voter>, records: &[MetadataRecord]) -> Arc<MemoryDisk
 }
 
 #[test]
-fn the_metadata_may_have_a_directory_of_its_own() {
+fn the_metadata_log_can_use_a_separate_directory() {
     let disk = Arc::new(MemoryDisk::default());
     let properties = ["log.dirs=/data,/more".to_owned(), "metadata.log.dir=/meta".to_owned()];
     for round in 0..3 {
         let properties = properties.clone();
         sim::run_on(round, disk.clone(), move |host| async move {
-            let running = start_with(&host, &properties).await.expect("starts");
+            let running = start_with(&host, &properties).await.expect("the broker starts");
             let mut client = Client::connect(&host, &running);
             if round == 0 {
                 client.create_topic("t", 2).await;
                 client.call(&produce_request("t", 0, batch(&["a"])), 9).await;
             }
             assert_eq!(values(&client.call(&fetch_request("t", 0, 0, 0), 11).await), ["a"]);
-            // The second is killed.
+            // The second run is killed instead of stopped.
             if round != 1 {
                 running.stop().await;
             }
@@ -300,7 +301,7 @@ fn the_metadata_may_have_a_directory_of_its_own() {
     let id =
         |dir: &str| meta_properties::read(&*disk, Path::new(dir)).unwrap().unwrap().directory_id.unwrap();
     assert!(id("/meta") != id("/data") && id("/data") != id("/more"));
-    // Without the setting it would be another cluster on the same partitions.
+    // Without the setting, the broker would create a new cluster on top of the same partitions.
     let error = refusal(&disk).to_string();
     assert!(error.contains("metadata.log.dir"), "{error}");
 }
@@ -319,7 +320,8 @@ fn bootstrap_records() -> Vec<MetadataRecord> {
 
 fn records_in_log(disk: &MemoryDisk) -> (Vec<MetadataRecord>, Vec<ControlRecord>) {
     use klamm_cluster::metadata_log::batches::BatchContent;
-    let (mut records, mut control) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut control = Vec::new();
     for (_, bytes) in files(disk).into_iter().filter(|(path, _)| {
         path.starts_with(DIR) && path.extension().is_some_and(|extension| extension == "log")
     }) {
@@ -334,7 +336,7 @@ fn records_in_log(disk: &MemoryDisk) -> (Vec<MetadataRecord>, Vec<ControlRecord>
 }
 
 #[test]
-fn a_directory_formatted_standalone_begins_as_it_was_formatted() {
+fn a_directory_formatted_as_standalone_starts_with_its_bootstrap_records() {
     let endpoints = vec![("CONTROLLER".to_owned(), "other.example".to_owned(), 19_093)];
     let voter = Voter { node: NodeId(1), directory: DIRECTORY, endpoints };
     let disk = formatted(Some(voter.clone()), &bootstrap_records());
@@ -350,13 +352,15 @@ fn a_directory_formatted_standalone_begins_as_it_was_formatted() {
     let (records, control) = records_in_log(&disk);
     assert_eq!(control[1..], [ControlRecord::KraftVersion(1), ControlRecord::KraftVoters(vec![voter])]);
     assert!(matches!(records[0], MetadataRecord::BeginTransaction(_)));
-    // At this level there are no eligible leader replicas, so no minimum is written with them.
+    // This metadata version has no eligible leader replicas, so no `min.insync.replicas` record is written
+    // for them.
     assert_eq!(records[1..4], bootstrap_records()[..]);
     assert!(matches!(records[4], MetadataRecord::EndTransaction(_)));
     assert!(String::from_utf8(read(&disk, QUORUM_STATE)).unwrap().contains(r#""data_version":1"#));
 }
 
-/// What `kafka-storage.sh format --standalone` of Kafka 4.4 leaves: the records are in the first snapshot.
+/// Returns a disk as `kafka-storage.sh format --standalone` of Kafka 4.4 leaves it, with the bootstrap
+/// records in the first snapshot.
 fn formatted_in_the_snapshot() -> (Arc<MemoryDisk>, PathBuf) {
     let voter = Voter { node: NodeId(1), directory: DIRECTORY, endpoints: Vec::new() };
     let disk = formatted(Some(voter.clone()), &[]);
@@ -375,7 +379,7 @@ fn formatted_in_the_snapshot() -> (Arc<MemoryDisk>, PathBuf) {
 }
 
 #[test]
-fn q25_what_formatting_left_in_the_first_snapshot_is_written_to_the_log_once() {
+fn bootstrap_records_in_the_first_snapshot_are_written_to_the_log_once() {
     let (disk, snapshot) = formatted_in_the_snapshot();
     let before = read(&disk, snapshot.to_str().unwrap());
     starts(&disk);
@@ -387,9 +391,9 @@ fn q25_what_formatting_left_in_the_first_snapshot_is_written_to_the_log_once() {
     assert_eq!(before, read(&disk, snapshot.to_str().unwrap()));
 }
 
-/// As the first release left such a directory: it took the snapshot's records for state.
+/// The first release left directories like this, because it treated the snapshot's records as state.
 #[test]
-fn a_log_that_went_on_without_what_formatting_left_gets_it() {
+fn missing_bootstrap_records_are_added_to_a_non_empty_log() {
     let (disk, _) = formatted_in_the_snapshot();
     let earlier = ConfigRecord {
         resource_type: 4,
@@ -418,27 +422,27 @@ fn a_directory_formatted_for_a_static_quorum_stays_static() {
         String::from_utf8(read(&disk, QUORUM_STATE)).unwrap(),
         r#"{"clusterId":"","leaderId":1,"leaderEpoch":1,"votedId":1,"appliedOffset":0,"currentVoters":[{"voterId":1}],"data_version":0}"#
     );
-    // Again, now with a log.
+    // Start again, this time with an existing log.
     starts(&disk);
     assert!(String::from_utf8(read(&disk, QUORUM_STATE)).unwrap().contains(r#""leaderEpoch":2"#));
 }
 
 #[test]
-fn a_damaged_bootstrap_checkpoint_does_not_matter_once_the_cluster_exists() {
+fn a_corrupt_bootstrap_checkpoint_is_ignored_once_the_cluster_exists() {
     let disk = directory();
     write(&disk, "/data/bootstrap.checkpoint", b"not a snapshot");
     assert_eq!(starts(&disk), ["a"]);
 }
 
 #[test]
-fn an_unknown_level_in_the_bootstrap_records_is_refused() {
+fn an_unknown_feature_level_in_the_bootstrap_records_is_rejected() {
     let level = FeatureLevelRecord { name: "metadata.version".into(), feature_level: 34 };
     let disk = formatted(None, &[level.into()]);
     assert!(refusal(&disk).to_string().contains("metadata.version at level 34"));
 }
 
 #[test]
-fn a_bootstrap_that_was_cut_off_is_done_again() {
+fn an_interrupted_bootstrap_is_repeated() {
     let disk = formatted(None, &bootstrap_records());
     let begin = BeginTransactionRecord { name: Some("Bootstrap records".into()) };
     let opening = [begin.into(), bootstrap_records()[0].clone()];
@@ -450,10 +454,10 @@ fn a_bootstrap_that_was_cut_off_is_done_again() {
     assert_eq!(records[4..7], bootstrap_records()[..]);
 }
 
-/// Cuts the power at every step of a start, then starts again; `check` sees what came of it.
+/// Cuts the power at every step of startup, restarts, and passes the resulting disk to `check`.
 fn with_power_cuts(disk: &Arc<MemoryDisk>, check: impl Fn(&Arc<MemoryDisk>, u64)) {
     for step in 0.. {
-        // A copy of everything, durable.
+        // In the fork, all data is durable.
         let cut = Arc::new(disk.fork());
         cut.cut_power_after(step);
         sim::run_on(step, cut.clone(), |host| async move {
@@ -462,7 +466,7 @@ fn with_power_cuts(disk: &Arc<MemoryDisk>, check: impl Fn(&Arc<MemoryDisk>, u64)
             }
         });
         if !cut.is_off() {
-            assert!(step > 20, "a start has more steps than {step}");
+            assert!(step > 20, "startup took only {step} steps");
             return;
         }
         for seed in 0..3 {
@@ -474,7 +478,7 @@ fn with_power_cuts(disk: &Arc<MemoryDisk>, check: impl Fn(&Arc<MemoryDisk>, u64)
 }
 
 #[test]
-fn a_first_start_whose_power_fails_leaves_the_layout_that_was_formatted() {
+fn power_loss_during_the_first_start_keeps_the_formatted_quorum_type() {
     let voter = Voter { node: NodeId(1), directory: DIRECTORY, endpoints: Vec::new() };
     with_power_cuts(&formatted(Some(voter.clone()), &bootstrap_records()), |disk, step| {
         let (_, control) = records_in_log(disk);
@@ -493,7 +497,7 @@ fn a_first_start_whose_power_fails_leaves_the_layout_that_was_formatted() {
 }
 
 #[test]
-fn a_start_whose_power_fails_loses_nothing_that_was_there() {
+fn power_loss_during_startup_loses_no_data() {
     with_power_cuts(&directory(), |disk, step| {
         assert_eq!(starts(disk), ["a"], "step {step}");
     });

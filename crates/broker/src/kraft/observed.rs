@@ -1,4 +1,4 @@
-//! What this node knows of its cluster, for everybody who follows it.
+//! The cluster state that the quorum member publishes to the rest of the node.
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
@@ -6,53 +6,54 @@ use klamm_quorum::log_facts::Voters;
 use klamm_quorum::member::ReplicaKey;
 use klamm_quorum::observer::Address;
 
-/// What is known of the cluster.
+/// This node's current view of the cluster metadata and the quorum.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// The metadata: committed, whole transactions.
+    /// The committed metadata. It includes only complete metadata transactions.
     pub image: MetadataImage,
     /// The quorum's latest epoch.
     pub epoch: LeaderEpoch,
-    /// Who leads it.
+    /// The leader of the quorum.
     pub leader: Option<NodeId>,
-    /// Where that controller listens.
+    /// The address of the leader's controller listener.
     pub leader_address: Option<Address>,
-    /// Who votes, as far as this node's log and settings say.
+    /// The voters according to this node's log and configuration.
     pub voters: Voters,
-    /// Everything has been here that the leader had committed, since this began.
+    /// Whether this node has caught up with the leader's committed offset at least once since it started.
     pub has_caught_up: bool,
-    /// Committed records that are missing here.
+    /// The number of committed records that this node is missing.
     pub lag: i64,
-    /// Why nothing comes, if so.
+    /// The reason why fetching metadata currently fails, if it does.
     pub trouble: Option<String>,
-    /// Why the metadata log has stopped for good, if it has.
+    /// The reason why the metadata log has stopped permanently, if it has.
     pub failure: Option<String>,
 }
 
 impl Observed {
-    /// What keeps this node from knowing the cluster as it is, if anything.
+    /// Returns the reason why this node's view of the cluster is not current, if any.
     pub(crate) fn not_ready_because(&self) -> Option<&'static str> {
         if self.leader.is_none() {
-            Some("no controller leads: a majority of them has to be there")
+            Some("no controller leads the quorum; a majority of the controllers must be running")
         } else {
-            (!self.has_caught_up).then_some("catching up with the metadata")
+            (!self.has_caught_up).then_some("catching up with the metadata log")
         }
     }
 
-    /// Why this node does not count as a copy of the metadata log yet, if so. A controller passes itself as `voter`.
+    /// Returns the reason why this node does not yet count as a replica of the metadata log, if any. A
+    /// controller passes its own key as `voter`.
     pub(crate) fn not_synced_because(&self, voter: Option<ReplicaKey>) -> Option<&'static str> {
         if let Some(reason) = self.not_ready_because() {
             Some(reason)
         } else if self.trouble.is_some() {
-            Some("cannot follow the metadata; see the log")
+            Some("cannot fetch the metadata log; check this node's log output")
         } else if self.lag > 0 {
-            Some("catching up with the metadata")
+            Some("catching up with the metadata log")
         } else {
             voter.filter(|voter| !self.has_voter(*voter)).map(|_| "this controller is not a voter")
         }
     }
 
-    /// True if `key` is a voter, and that is committed.
+    /// Returns whether `key` is a voter and the current voter set is committed.
     pub(crate) fn has_voter(&self, key: ReplicaKey) -> bool {
         self.voters.all.iter().any(|voter| key.is(voter)) && self.voters.end <= Some(self.image.next_offset())
     }

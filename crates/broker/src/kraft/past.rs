@@ -1,4 +1,5 @@
-//! What a controller's directory says of its quorum before the log is opened, and how one is founded in it.
+//! Determines the kind of quorum in a controller's directory before the log is opened, and bootstraps a new
+//! quorum.
 
 use std::path::Path;
 
@@ -15,19 +16,19 @@ use super::error::{MetadataError, io_error};
 use super::inspect::read_quorum_state;
 use super::snapshots::{self, Snapshot, newest_checkpoint};
 
-/// The quorum that a directory has known.
+/// The kind of quorum that a metadata directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Past {
-    /// None.
+    /// The directory has never belonged to a quorum.
     Empty,
-    /// One with these voters by configuration.
+    /// A static quorum with these configured voters.
     Static(Vec<NodeId>),
-    /// One whose voters are the log's to name.
+    /// A dynamic quorum, whose voters are recorded in the log.
     Dynamic,
 }
 
 impl Past {
-    /// Of the metadata log in `dir`, which need not exist.
+    /// Reads the kind of quorum from the metadata log in `dir`, which need not exist.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, MetadataError> {
         Ok(match read_quorum_state(disk, dir)?.map(|state| state.form) {
             Some(QuorumForm::Static { voters, .. }) if !voters.is_empty() => Self::Static(voters),
@@ -40,11 +41,11 @@ impl Past {
     }
 }
 
-/// Makes `own` the first voter of a new quorum, as `kafka-storage.sh format --standalone` does.
+/// Makes `local_voter` the first voter of a new quorum, as `kafka-storage.sh format --standalone` does.
 pub(crate) fn found(disk: &dyn Disk, dir: &Path, own: Voter, now: WallMs) -> Result<(), MetadataError> {
-    disk.create_dir_all(dir).map_err(|source| io_error("make", dir, source))?;
+    disk.create_dir_all(dir).map_err(|source| io_error("create", dir, source))?;
     let id = CheckpointId { end_offset: Offset(0), epoch: LeaderEpoch(0) };
-    // The levels of features that formatting may have left there stay.
+    // Keep any feature levels that formatting has written.
     let formatted = newest_checkpoint(disk, dir)?.0.map(|(_, checkpoint)| checkpoint.records);
     let image = formatted.map_or_else(MetadataImage::default, |records| {
         klamm_cluster::snapshot::image_of(Offset(0), &records)

@@ -1,7 +1,10 @@
-//! Rewrites a controller's metadata directory so that the controller is the only voter of the log in it.
+//! Rewrites a controller's metadata directory so that the controller becomes the only voter of the log.
 //!
-//! **Invariants:** the directory is copied before it is changed. One atomic write, that of the new snapshot, makes the
-//! recovery take effect, so a crash leaves either the old quorum or the new one.
+//! **Invariants:**
+//!
+//! - The directory is backed up before it is changed.
+//! - The recovery takes effect with a single atomic write, that of the new snapshot. A crash therefore leaves
+//!   either the old quorum or the new one.
 
 use std::path::{Path, PathBuf};
 
@@ -47,7 +50,8 @@ impl Survivor {
         Ok(Some(Self { image, epoch: inspected.epoch, voters }))
     }
 
-    /// Copies the files in `dir` to `backup`, and then makes `dir` hold this metadata with `voter` as its only voter.
+    /// Copies the files in `dir` to `backup`, and then writes this metadata to `dir` with `voter` as the only
+    /// voter.
     pub(crate) fn install(
         &self,
         disk: &dyn Disk,
@@ -59,8 +63,10 @@ impl Survivor {
     ) -> Result<(), MetadataError> {
         copy_files(disk, dir, backup)?;
         disk.create_dir_all(dir).map_err(|source| io_error("create", dir, source))?;
-        // What the directory held may have got further, or may be the result of an earlier recovery.
-        let (mut offset, mut epoch) = (self.image.next_offset(), self.epoch);
+        // The log being replaced may have a higher offset or epoch, or may be the result of an earlier
+        // recovery.
+        let mut offset = self.image.next_offset();
+        let mut epoch = self.epoch;
         if let Ok(replaced) = Inspected::look(disk, dir.to_owned()) {
             offset = offset.max(replaced.end);
             epoch = epoch.max(replaced.epoch);
@@ -69,9 +75,9 @@ impl Survivor {
             Recovered::from_image(&self.image, history_id, offset, epoch);
         let image = image_of(end_offset, &records);
         let id = CheckpointId { end_offset, epoch };
-        // The binding is removed first, because the new snapshot has another history id.
+        // Remove the history id file first, because the new snapshot has a different id.
         let binding = dir.join(HISTORY_ID);
-        if disk.exists(&binding).map_err(|source| io_error("look at", &binding, source))? {
+        if disk.exists(&binding).map_err(|source| io_error("stat", &binding, source))? {
             disk.remove_file(&binding).map_err(|source| io_error("remove", &binding, source))?;
         }
         snapshots::write(

@@ -1,10 +1,10 @@
-//! The active controller when it is another node: found by the metadata that is followed, asked over connections that are
-//! kept.
+//! A client for the active controller over the network. It finds the controller through the observed
+//! metadata, and reuses connections.
 //!
-//! A question is asked again while nobody leads, the leader changes or a connection breaks, until its deadline: it may have
-//! been done before, as with Kafka's brokers.
+//! A request is retried until its deadline if there is no leader, the leader changes or a connection fails.
+//! As with Kafka's brokers, a retried request may already have taken effect.
 //!
-//! **Invariant:** an answer comes from a node that led when it gave it.
+//! **Invariant:** every response comes from a node that was the leader when it responded.
 
 use std::sync::Arc;
 
@@ -39,12 +39,12 @@ use crate::peers::connection::{IdlePeers, Peer, PeerError, ServedVersions};
 use crate::security::Caller;
 use klamm_host::Host;
 
-/// Before the same question is asked again.
+/// The delay before a request is retried.
 const RETRY_MS: u64 = 50;
 
-/// A request to the active controller, whose answer says whether it was one.
+/// A request to the active controller. Its response shows whether the receiver was the active controller.
 pub(crate) trait ControllerRequest: Request {
-    /// The code of the whole answer.
+    /// Returns the top-level error code of the response.
     fn error_code(response: &Self::Response) -> i16;
 }
 
@@ -77,7 +77,7 @@ impl ControllerRequest for CreateTopicsRequest {
     }
 }
 
-/// Asks whoever leads the quorum.
+/// Sends requests to the current leader of the quorum.
 pub(crate) struct RemoteController<H: Host> {
     host: H,
     caller: Caller,
@@ -86,7 +86,7 @@ pub(crate) struct RemoteController<H: Host> {
     observed: watch::Receiver<Observed>,
     idle: IdlePeers<H::Transport>,
     served: ArcSwap<ServedVersions>,
-    /// Notified when there is news of the log directories, which the next heartbeat carries.
+    /// Notified when the state of a log directory changes, so that the next heartbeat reports it.
     pub(crate) directories_changed: Notify,
 }
 
@@ -111,27 +111,28 @@ impl<H: Host> RemoteController<H> {
         }
     }
 
-    /// Until when an answer may take that nothing else limits.
+    /// Returns the default deadline for a request that is sent now.
     pub(crate) fn deadline(&self) -> MonoMs {
         self.host.mono().plus_ms(self.answer_timeout_ms)
     }
 
-    /// The cluster's id.
+    /// Returns the cluster id.
     pub(super) fn cluster_id(&self) -> &str {
         &self.cluster_id
     }
 
-    /// What is known of the cluster.
+    /// Returns the receiver of this node's view of the cluster.
     pub(crate) fn observed(&self) -> &watch::Receiver<Observed> {
         &self.observed
     }
 
-    /// What the controller that was asked last serves; empty before the first answer.
+    /// Returns the API versions of the controller that was connected to last. They are empty before the first
+    /// connection.
     pub(crate) fn served(&self) -> Arc<ServedVersions> {
         self.served.load_full()
     }
 
-    /// The answer of the active controller to `request`, if it comes before `deadline`.
+    /// Sends `request` to the active controller, and waits for the response until `deadline`.
     pub(crate) async fn ask<R: ControllerRequest>(
         &self,
         deadline: MonoMs,
@@ -150,28 +151,29 @@ impl<H: Host> RemoteController<H> {
             let epoch = observed.borrow().epoch;
             let answer = tokio::select! { biased;
                 answer = self.ask_at(&address, request) => answer,
-                // One that stands still, or has lost its power, closes no connection.
+                // A controller that hangs or loses power does not close its connections, so watch for a new
+                // leader.
                 Ok(_) = observed.wait_for(|known| known.epoch > epoch && known.leader.is_some()) => continue,
             };
             match answer {
                 Ok(answer) if R::error_code(&answer) != ErrorCode::NotController.code() => return Ok(answer),
                 Ok(_) => {}
                 Err(error @ (PeerError::NoCommonVersion { .. } | PeerError::Unsendable(_))) => {
-                    tracing::error!(%error, "the controller cannot be asked");
+                    tracing::error!(%error, "cannot send the request to the controller");
                     return Err(Unanswered::NotController);
                 }
                 Err(error) => {
-                    tracing::debug!(%error, host = address.host, port = address.port, "no answer from the controller");
+                    tracing::debug!(%error, host = address.host, port = address.port, "the request to the controller failed; retrying");
                 }
             }
             self.host.sleep_until(self.host.mono().plus_ms(RETRY_MS)).await;
         }
     }
 
-    /// Where the active controller listens, once somebody leads.
+    /// Waits until the quorum has a leader, and returns its address.
     async fn leader(&self) -> Result<Address, Unanswered> {
         let mut observed = self.observed.clone();
-        // What was known last stays in there when the metadata log has failed.
+        // The channel keeps its last value after the metadata log has failed, so check that it is still open.
         observed.has_changed().map_err(|_| Unanswered::Stopped)?;
         let found = observed.wait_for(|observed| observed.leader_address.is_some()).await;
         found.ok().and_then(|observed| observed.leader_address.clone()).ok_or(Unanswered::Stopped)

@@ -1,6 +1,7 @@
-//! What this broker itself asks of a controller that is another node, as the request of that API.
+//! Translates this broker's own controller commands into API requests to a remote controller.
 //!
-//! What clients ask is not here: it goes there as it came (`handlers/forwarding.rs`).
+//! Requests from clients do not pass through here. They are forwarded unchanged (see
+//! `handlers/forwarding.rs`).
 
 use std::collections::BTreeMap;
 
@@ -25,11 +26,11 @@ use super::remote::RemoteController;
 use crate::kraft::withdrawal;
 use klamm_host::Host;
 
-/// Places that one request names at most, as in Kafka.
+/// The maximum number of directory assignments in one request, as in Kafka.
 const PLACES_MAX: usize = 2_250;
 
 impl<H: Host> RemoteController<H> {
-    /// The reply to a command of this broker's own.
+    /// Sends one of this broker's own commands to the controller, and returns the reply.
     pub(super) async fn decide(&self, command: ControllerCommand) -> Result<ControllerReply, Unanswered> {
         let deadline = self.deadline();
         match command {
@@ -48,7 +49,7 @@ impl<H: Host> RemoteController<H> {
                 Ok(ControllerReply::Done(Ok(())))
             }
             other => {
-                tracing::error!(?other, "only the controller of this process can be asked for that");
+                tracing::error!(?other, "this command cannot be sent to a remote controller");
                 Err(Unanswered::NotController)
             }
         }

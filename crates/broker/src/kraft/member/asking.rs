@@ -1,4 +1,4 @@
-//! How a question reaches another controller, and what is told of those that do not answer.
+//! Sends quorum requests to other controllers, and deduplicates the warnings about those that fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,14 +11,14 @@ use crate::peers::connection::{IdlePeers, Peer, PeerError, within};
 use crate::security::Caller;
 use klamm_host::Host;
 
-/// The first version that names where the leader listens.
+/// The first Fetch version whose response includes the leader's endpoint.
 const FETCH_VERSION_MIN: i16 = 17;
 const FETCH_SNAPSHOT_VERSION_MIN: i16 = 1;
 
-/// Why there is no answer, for the core and for people.
+/// A failed request: the kind of failure for the state machine, and a description for the operator.
 pub(super) struct Missing(pub(super) Lost, pub(super) String);
 
-/// Asks another node one question.
+/// Sends a single quorum request to another node.
 pub(super) struct Asking<H: Host> {
     pub(super) host: H,
     pub(super) peers: Arc<IdlePeers<H::Transport>>,
@@ -69,7 +69,10 @@ impl<H: Host> Asking<H> {
     }
 }
 
-/// What was told of controllers that are not well: once of each, since the others may go on naming one that is away.
+/// The problems that have already been logged.
+///
+/// Each controller's problem is logged only once, because other nodes may keep redirecting this node to a
+/// controller that is down.
 #[derive(Default)]
 pub(super) struct Told {
     of: BTreeMap<Address, String>,
@@ -77,6 +80,7 @@ pub(super) struct Told {
 }
 
 impl Told {
+    /// Records a problem, and returns whether it differs from the last one for this controller.
     pub(super) fn is_news(&mut self, controller: &Address, trouble: &str) -> bool {
         self.of.insert(controller.clone(), trouble.to_owned()).is_none_or(|told| told != trouble)
     }
@@ -85,9 +89,9 @@ impl Told {
         self.of.remove(controller);
     }
 
-    /// Notes whether the disk is full; true if that is news.
-    pub(super) fn is_full(&mut self, is_full: bool) -> bool {
-        std::mem::replace(&mut self.is_full, is_full) != is_full
+    /// Records whether the disk is full, and returns whether that has changed.
+    pub(super) fn is_full(&mut self, is_disk_full: bool) -> bool {
+        std::mem::replace(&mut self.is_full, is_disk_full) != is_disk_full
     }
 }
 
@@ -96,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trouble_is_told_once_of_each_controller_until_it_is_well() {
+    fn a_problem_is_logged_once_per_controller_until_it_recovers() {
         let [away, other] = ["a", "b"].map(|host| Address { host: host.to_owned(), port: 1 });
         let mut told = Told::default();
         assert!(told.is_news(&away, "refused"));

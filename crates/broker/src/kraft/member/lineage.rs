@@ -1,4 +1,4 @@
-//! Binds the log to its history, and rejects the responses of leaders that have another one.
+//! Binds the log to its history id, and rejects responses from leaders with a different history.
 
 use klamm_cluster::history::{Ancestor, HistoryId};
 use klamm_host::Host;
@@ -11,7 +11,8 @@ use super::MemberTask;
 use super::asking::Missing;
 
 impl<H: Host> MemberTask<H> {
-    /// Adds the history of this node's log, committed or not, to a response that it sends as the leader.
+    /// Adds the history id of this node's log, whether committed or not, to a fetch response that it sends as
+    /// the leader.
     pub(super) fn stamp(&self, response: &mut Response) {
         if let Response::Follow(Answer::Fetch(response)) = response
             && self.member.leads().is_some()
@@ -22,7 +23,8 @@ impl<H: Host> MemberTask<H> {
         }
     }
 
-    /// Records the id once it is committed, and again when the snapshot of a rebuilt quorum has replaced it.
+    /// Persists the history id once it is committed, and again when the snapshot of a rebuilt quorum replaces
+    /// it.
     pub(super) async fn bind_history(self) -> Result<Self, MetadataError> {
         let committed = HistoryId::of_image(self.replay.image());
         let Some(id) = committed.filter(|id| self.history != Some(*id)) else { return Ok(self) };
@@ -30,7 +32,7 @@ impl<H: Host> MemberTask<H> {
             this.history = Some(id);
             let write = || history::write(&*this.host.disk(), &this.log.dir, id);
             match this.log.reserve.with_room(MetadataError::is_full, write) {
-                // The next start tries again.
+                // The write is retried at the next start.
                 Err(error) if error.is_full() => Ok(()),
                 written => written,
             }
@@ -38,10 +40,12 @@ impl<H: Host> MemberTask<H> {
         .await
     }
 
-    /// Turns the response of another history's leader into a missing one, so that the log stays as it is.
+    /// Turns a response from the leader of a different history into a failed request, so that the log is not
+    /// modified.
     ///
     /// # Errors
-    /// A node that is still starting gives up. One that is serving keeps serving with the metadata that it has.
+    /// Returns the mismatch as an error if this node is still starting. A node that is already serving
+    /// continues with the metadata that it has.
     pub(super) fn check_history(
         &self,
         from: &Address,
@@ -57,7 +61,7 @@ impl<H: Host> MemberTask<H> {
         let error = match history::lineage(response, own) {
             Lineage::Compatible => return Ok(answer),
             Lineage::Unidentified => {
-                let reason = "its metadata log lacks records that are committed here".to_owned();
+                let reason = "its metadata log lacks records that this node knows to be committed".to_owned();
                 return Ok(Err(Missing(Lost::Silent, reason)));
             }
             Lineage::RebuiltAt(rebuilt_at) => {

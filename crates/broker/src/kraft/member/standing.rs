@@ -1,4 +1,4 @@
-//! How far each copy of the metadata log is, for who asks its leader.
+//! The replication progress of the metadata log, as the leader reports it in DescribeQuorum.
 
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::{MonoMs, WallMs};
@@ -7,7 +7,7 @@ use klamm_quorum::member::ReplicaKey;
 use super::MemberTask;
 use klamm_host::Host;
 
-/// A quorum, as its leader sees it.
+/// The leader's view of the quorum.
 pub(crate) struct QuorumStanding {
     pub(crate) leader: NodeId,
     pub(crate) epoch: LeaderEpoch,
@@ -16,7 +16,7 @@ pub(crate) struct QuorumStanding {
     pub(crate) observers: Vec<ReplicaStanding>,
 }
 
-/// How far a copy of the log is.
+/// The progress of one replica of the metadata log.
 pub(crate) struct ReplicaStanding {
     pub(crate) key: ReplicaKey,
     pub(crate) end: Option<Offset>,
@@ -25,10 +25,11 @@ pub(crate) struct ReplicaStanding {
 }
 
 impl<H: Host> MemberTask<H> {
-    /// How the quorum stands that this node leads.
+    /// Returns the quorum's status, or `None` if this node is not the leader.
     pub(super) fn describe(&self) -> Option<QuorumStanding> {
         let epoch = self.member.leads()?;
-        let (now, wall) = (self.host.mono(), self.host.wall());
+        let now = self.host.mono();
+        let wall = self.host.wall();
         let own = self.member.key();
         let ago = |at: MonoMs| WallMs(wall.0 - i64::try_from(now.since_ms(at)).unwrap_or(0));
         let facts = self.replica.facts();
@@ -47,7 +48,7 @@ impl<H: Host> MemberTask<H> {
             caught_up_at: Some(wall),
         };
         let (mut voters, observers): (Vec<_>, Vec<_>) = followers.chain([leader]).partition(is_voter);
-        // Who has not asked yet is a voter all the same.
+        // Include the voters that have not fetched yet.
         for voter in &facts.voters.all {
             if !voters.iter().any(|standing| standing.key.is(voter)) {
                 let key = ReplicaKey { node: voter.node, directory: voter.directory };
