@@ -1,9 +1,11 @@
-//! The ways by which clients in the broker's process reach its cluster.
+//! Connectors through which clients inside the broker's process reach the cluster.
 //!
-//! The lag monitor has no password. It is a principal that no login gives here, and reaches the other nodes as this node does;
-//! that login may do anything, so only requests that read get through. A visitor of an HTTP port logs in by themselves
-//! everywhere, and nothing of this node's identity goes with them. The schema registry goes the monitor's way, with the
-//! requests that its topic needs.
+//! - The lag monitor has no password. On this node it uses a principal that no client can authenticate as. On
+//!   other nodes it authenticates as this node. Because that identity may do anything, only read-only
+//!   requests are relayed.
+//! - The schema registry connects in the same way, limited to the requests that its topic needs.
+//! - A user of an HTTP port authenticates with their own credentials on every node, and never receives any
+//!   part of this node's identity.
 
 use std::io;
 use std::net::IpAddr;
@@ -55,7 +57,7 @@ const KEEPING_SCHEMAS: [ApiKey; 13] = [
 const PIECE_BYTES: usize = 32 << 10;
 const CONNECT_MS_MAX: u64 = 10_000;
 
-/// Opens connections for the monitor; they speak plaintext and need no login.
+/// Opens connections for the lag monitor. They use plaintext and need no authentication.
 #[derive(Clone)]
 pub struct MonitorDoor {
     pub(crate) broker: Arc<Broker<RealHost>>,
@@ -63,13 +65,14 @@ pub struct MonitorDoor {
 }
 
 impl MonitorDoor {
-    /// The host that stands for this node.
+    /// The host name that refers to this node.
     pub const HERE: &str = "this-node";
 
-    /// To [`MonitorDoor::HERE`], or to a broker that its metadata names. On the broker's runtime.
+    /// Connects to [`MonitorConnector::LOCAL_HOST`], or to a broker listed in the metadata. Must run on the
+    /// broker's runtime.
     ///
     /// # Errors
-    /// Another node cannot be reached, or does not let this one in.
+    /// Fails if another node is unreachable or rejects this node's credentials.
     pub fn open(self, name: String, port: u16) -> BoxFuture<'static, io::Result<DuplexStream>> {
         Box::pin(self.open_as(Asker::MONITOR, &READING, name, port))
     }
@@ -81,8 +84,10 @@ impl MonitorDoor {
         name: String,
         port: u16,
     ) -> io::Result<DuplexStream> {
-        let (Self { broker, stop }, (near, far)) = (self, tokio::io::duplex(PIECE_BYTES));
-        let (config, host) = (&broker.config, &broker.host);
+        let Self { broker, stop } = self;
+        let (near, far) = tokio::io::duplex(PIECE_BYTES);
+        let config = &broker.config;
+        let host = &broker.host;
         let listener = &config
             .listeners
             .iter()
@@ -110,21 +115,23 @@ impl MonitorDoor {
     }
 }
 
-/// The same for the schema registry.
+/// Like [`MonitorConnector`], but for the schema registry.
 #[derive(Clone)]
 pub struct RegistryDoor(pub(crate) MonitorDoor);
 
 impl RegistryDoor {
-    /// As [`MonitorDoor::open`].
+    /// Opens a connection as [`MonitorConnector::open`] does.
     ///
     /// # Errors
-    /// Another node cannot be reached, or does not let this one in.
+    /// Fails if another node is unreachable or rejects this node's credentials.
     pub fn open(self, name: String, port: u16) -> BoxFuture<'static, io::Result<DuplexStream>> {
         Box::pin(self.0.open_as(Asker::REGISTRY, &KEEPING_SCHEMAS, name, port))
     }
 }
 
-/// Opens connections as to one listener, but that they speak no TLS: where that is needed, it is added on the way.
+/// Opens connections to one listener for users of the HTTP ports.
+///
+/// The returned streams use plaintext. The connector adds TLS where the listener requires it.
 #[derive(Clone)]
 pub struct VisitorDoor {
     pub(crate) broker: Arc<Broker<RealHost>>,
@@ -133,23 +140,25 @@ pub struct VisitorDoor {
 }
 
 impl VisitorDoor {
-    /// The listener's mechanisms of SASL, and whether it insists on a client certificate.
+    /// Returns the listener's SASL mechanisms, and whether it requires a client certificate.
     #[must_use]
     pub fn wants(&self) -> (Vec<String>, bool) {
         let security = self.broker.security.caller(Some(&self.listener)).security();
         (security.mechanisms.iter().map(|it| it.name().to_owned()).collect(), security.wants_certificate)
     }
 
-    /// The listener's `sasl.oauthbearer.sub.claim.name`, if it takes tokens.
+    /// Returns the listener's `sasl.oauthbearer.sub.claim.name`, if it accepts tokens.
     #[must_use]
     pub fn subject_claim(&self) -> Option<String> {
         self.broker.security.subject_claim(&self.listener)
     }
 
-    /// As [`MonitorDoor::open`]. This node takes the connection for one from `visitor`, the others for one from this node.
+    /// Opens a connection as [`MonitorConnector::open`] does.
+    ///
+    /// This node treats the connection as coming from `client_address`. Other nodes see this node's address.
     ///
     /// # Errors
-    /// Another node cannot be reached, or is not trusted.
+    /// Fails if another node is unreachable or its certificate is not trusted.
     pub fn open(
         self,
         visitor: IpAddr,
@@ -157,7 +166,8 @@ impl VisitorDoor {
         port: u16,
     ) -> BoxFuture<'static, io::Result<DuplexStream>> {
         Box::pin(async move {
-            let (Self { broker, stop, listener }, (near, far)) = (self, tokio::io::duplex(PIECE_BYTES));
+            let Self { broker, stop, listener } = self;
+            let (near, far) = tokio::io::duplex(PIECE_BYTES);
             let host = &broker.host;
             let channel = if is_here(&broker, &name, port) {
                 let (outer, inner) = RealHost::pair()?;
@@ -170,7 +180,8 @@ impl VisitorDoor {
                 let tls = broker.security.caller(Some(&listener)).security().visitor.clone();
                 if tls.is_none() && broker.config.protocols[&*listener].has_tls() {
                     return Err(io::Error::other(format!(
-                        "ssl.truststore.location of {listener} must name who signs the other nodes' certificates"
+                        "ssl.truststore.location of {listener} must contain the CA that signs the \
+                         other nodes' certificates"
                     )));
                 }
                 let connecting =
@@ -197,8 +208,9 @@ async fn relay(
     mut broker: impl Transport,
     only: Option<&[ApiKey]>,
 ) -> io::Result<()> {
-    let (mut requests, mut answers, mut out) =
-        (BytesMut::new(), BytesMut::with_capacity(PIECE_BYTES), OutQueue::default());
+    let mut requests = BytesMut::new();
+    let mut answers = BytesMut::with_capacity(PIECE_BYTES);
+    let mut out = OutQueue::default();
     loop {
         tokio::select! { biased;
             count = client.read_buf(&mut requests) => if count? == 0 { return Ok(()) },
@@ -232,9 +244,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_that_changes_anything_ends_the_connection() {
+    async fn a_mutating_request_closes_the_connection() {
         for (api, is_let_through) in [(ApiKey::ListGroups, true), (ApiKey::DeleteTopics, false)] {
-            let ((mut monitor, far), (outer, _broker)) = (tokio::io::duplex(64), RealHost::pair().unwrap());
+            let (mut monitor, far) = tokio::io::duplex(64);
+            let (outer, _broker) = RealHost::pair().unwrap();
             monitor.write_all(&[0, 0, 0, 2, 0, api.code() as u8]).await.unwrap();
             drop(monitor);
             assert_eq!(relay(far, outer, Some(&READING)).await.is_ok(), is_let_through);

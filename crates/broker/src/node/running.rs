@@ -1,8 +1,8 @@
-//! A node: starts the broker's parts and stops them; the only place that knows them all.
+//! Starts and stops the broker's components. This is the only module that knows all of them.
 //!
-//! Starting: bind, lock the directories, replay the metadata, register and lead (which raises
-//! leader epochs), open the partitions, then serve. Stopping runs the other way and
-//! ends with clean-shutdown markers, so that the next start needs no recovery.
+//! Startup binds the listeners, locks the directories, replays the metadata, registers the broker and takes
+//! leadership (which raises the leader epochs), opens the partitions, and then serves. Shutdown runs in
+//! reverse and ends by writing the clean-shutdown markers, so that the next startup needs no recovery.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,14 +43,14 @@ use klamm_storage::partition::Complaints;
 use klamm_storage::retention::{self};
 use klamm_storage::storage::Storage;
 
-/// How long connections may take to finish what they began before the broker stops without them.
+/// How long shutdown waits for connections to finish their requests in flight.
 const DRAIN_MS_MAX: u64 = 5_000;
-/// How long the controller may take to let this broker go: Kafka's.
+/// How long shutdown waits for the controller to complete a controlled shutdown. The value is Kafka's.
 const CONTROLLED_SHUTDOWN_MS_MAX: u64 = 300_000;
-/// How often the drain is looked at.
+/// How often shutdown checks whether the connections have drained.
 const DRAIN_POLL_MS: u64 = 5;
 
-/// A broker that serves; [`Running::stop`] ends it.
+/// A broker that is serving requests. [`RunningBroker::stop`] shuts it down.
 pub struct Running<H: Host> {
     broker: Arc<Broker<H>>,
     addresses: Vec<(String, SocketAddr)>,
@@ -61,7 +61,7 @@ pub struct Running<H: Host> {
 }
 
 impl<H: Host> Broker<H> {
-    /// Starts a broker; it serves when this returns.
+    /// Starts a broker. The broker is serving when this returns.
     ///
     /// # Errors
     /// [`StartError`] says what is wrong and what to do.
@@ -149,7 +149,8 @@ impl<H: Host> Broker<H> {
             let layers = move || of.upgrade().map(|broker| ConfigLayers::clone(&broker.layers.load()));
             broker.host.spawn("stores", broker.security.clone().follow(broker.host.clone(), layers));
         }
-        // A port that can be connected to is taken for a broker that answers.
+        // Listen only now, because clients assume that a port that accepts connections belongs to a working
+        // broker.
         for ((_, socket, _), listener) in sockets.iter_mut().zip(&broker.config.listeners) {
             socket.listen().map_err(|error| StartError::cannot_listen(listener, error))?;
         }
@@ -182,8 +183,8 @@ impl<H: Host> Broker<H> {
             broker.host.spawn("flusher", dir.clone().run_flusher(broker.host.clone()));
         }
         broker.host.spawn("checkpoints", checkpoints::run(storage.clone(), stopped.clone()));
-        let (initial_delay_ms, interval_ms) =
-            (broker.config.log_initial_task_delay_ms, broker.config.log_retention_check_interval_ms);
+        let initial_delay_ms = broker.config.log_initial_task_delay_ms;
+        let interval_ms = broker.config.log_retention_check_interval_ms;
         let stopping = stopped.clone();
         let retention = retention::run(storage, initial_delay_ms, interval_ms, stopped);
         broker.host.spawn("log-manager", retention);
@@ -195,7 +196,7 @@ impl<H: Host> Broker<H> {
             broker.host.spawn("isr changes", asking);
         }
         if let Some(membership) = &broker.membership {
-            progress.set("fenced: waiting until the controller lets this broker lead");
+            progress.set("waiting for the controller to unfence this broker");
             let unfenced = async {
                 membership.serve().await;
                 broker.wait_until_listed().await;
@@ -214,13 +215,13 @@ impl<H: Host> Broker<H> {
 }
 
 impl<H: Host> Running<H> {
-    /// The broker.
+    /// Returns the broker.
     #[must_use]
     pub fn broker(&self) -> &Arc<Broker<H>> {
         &self.broker
     }
 
-    /// Becomes true when the broker begins to stop.
+    /// Returns a channel whose value becomes true when the broker begins to stop.
     pub fn stop_signal(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
     }
@@ -231,14 +232,14 @@ impl<H: Host> Running<H> {
         &self.addresses
     }
 
-    /// Returns when the broker cannot go on, and says why: the process should end at once, as after a kill,
-    /// since nothing more may be written to a disk that failed.
+    /// Resolves, with the reason, when the broker cannot continue. The process should then exit immediately,
+    /// as if it had been killed, because nothing more may be written to a disk that has failed.
     pub async fn lost(&self) -> String {
         let mut lost = self.lost.clone();
         let of_directories = async {
             match lost.wait_for(Option::is_some).await {
                 Ok(reason) => reason.clone().unwrap_or_default(),
-                // The watch ended with a stop: nothing is lost any more.
+                // The directory watcher exited because of a normal shutdown, so no failure will be reported.
                 Err(_) => std::future::pending().await,
             }
         };
@@ -249,23 +250,25 @@ impl<H: Host> Running<H> {
         }
     }
 
-    /// Stops accepting, finishes what is under way, gives leadership up, closes every log.
-    /// True if everything was closed cleanly.
+    /// Stops accepting connections, finishes the requests in flight, gives up leadership and closes every
+    /// log. Returns true if the shutdown was clean.
     pub async fn stop(self) -> bool {
         let broker = self.broker;
         let quorum = broker.config.controller_quorum.as_ref();
         let has_controlled_shutdown = quorum.is_some_and(|quorum| quorum.has_controlled_shutdown);
         if let Some(membership) = broker.membership.as_ref().filter(|_| has_controlled_shutdown) {
-            // It serves until others lead in its place.
+            // The broker keeps serving until other brokers have taken over its partitions.
             let deadline = broker.host.mono().plus_ms(CONTROLLED_SHUTDOWN_MS_MAX);
             tokio::select! { biased;
                 () = membership.leave(&broker.host) => {}
                 () = broker.host.sleep_until(deadline) => {
-                    tracing::error!("no controller has let this broker go: what it leads is without a leader for a while");
+                    tracing::error!("controlled shutdown timed out; the partitions that this broker leads will be \
+                         without a leader for a while");
                 }
             }
         }
-        // Stored before the waiters are told: a fetch registers first and looks at it then.
+        // Set the flag before waking the waiters, because a fetch registers itself first and then checks the
+        // flag.
         broker.is_stopping.store(true, Ordering::SeqCst);
         let _ = self.stop.send(true);
         for topic in broker.topics.load().topics() {
@@ -281,10 +284,10 @@ impl<H: Host> Running<H> {
             [questions::begin_controlled_shutdown(self.identity), questions::fence_broker(self.identity)];
         for question in own.into_iter().filter(|_| broker.membership.is_none()) {
             if let Err(error) = broker.controller.ask_by(&broker.host, deadline, question).await {
-                tracing::error!(%error, "leadership was not given up: the next start will recover");
+                tracing::error!(%error, "failed to give up leadership; the next startup will run recovery");
             }
         }
-        // Producers were waiting for these until now.
+        // The flushers stop only now, because producers were waiting for them.
         broker.dirs.states().for_each(|dir| dir.stop_flusher());
         let mut logs = Vec::new();
         for topic in broker.topics.load().topics() {
@@ -304,19 +307,19 @@ impl<H: Host> Running<H> {
         match closed.await {
             Ok(()) => true,
             Err(error) => {
-                tracing::error!(%error, "not stopped cleanly: the next start will recover");
+                tracing::error!(%error, "shutdown was not clean; the next startup will run recovery");
                 false
             }
         }
     }
 
-    /// When records count, where a topic does not say otherwise.
+    /// Returns the durability of topics that do not set their own.
     #[must_use]
     pub fn durability(&self) -> Durability {
         TopicConfig::effective(&BTreeMap::new(), &self.broker.layers.load()).durability
     }
 
-    /// Has certificates and logins read again at once. False if no listener has any.
+    /// Triggers an immediate reload of certificates and credentials. Returns false if no listener has any.
     pub fn reload(&self) -> bool {
         self.broker.security.reload_soon();
         self.broker.security.can_reload()

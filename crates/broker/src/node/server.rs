@@ -127,14 +127,14 @@ impl BrokerStatus {
         http::facts(&self.0)
     }
 
-    /// The debug bundle, ending with the given log lines. This may block.
+    /// Builds the support bundle, which ends with the given log lines. This may block.
     #[must_use]
     pub fn debug_bundle(&self, log: &[String]) -> String {
         bundle::of_running(&self.0, log)
     }
 }
 
-/// A running node that is only a controller. [`ControllerServer::stop`] shuts it down.
+/// A running dedicated controller. [`ControllerServer::stop`] shuts it down.
 pub struct ControllerServer(RunningController<RealHost>);
 
 impl ControllerServer {
@@ -144,7 +144,7 @@ impl ControllerServer {
     /// [`StartError`] says what is wrong and how to fix it.
     ///
     /// # Panics
-    /// Panics if `config` is not that of a controller.
+    /// Panics if `config` does not describe a controller.
     pub fn start<'a>(
         config: &'a BrokerConfig,
         progress: &'a Progress,
@@ -186,7 +186,7 @@ impl ControllerServer {
     }
 }
 
-/// Opens the key stores and checks the listeners as a start would, and returns the warnings. This may block.
+/// Opens the key stores and checks the listeners as startup would, and returns the warnings. This may block.
 ///
 /// # Errors
 /// Returns the [`SecurityError`] that would stop the node from starting.
@@ -194,16 +194,18 @@ pub fn check_security(config: &BrokerConfig) -> Result<Vec<String>, SecurityErro
     security::check_security(&RealHost::new(), config)
 }
 
-/// The debug bundle of a node that is not running. Its directories are neither locked nor written. This may block.
+/// Builds the support bundle of a node that is not running, without locking or writing its directories. This
+/// may block.
 #[must_use]
 pub fn debug_bundle_of_files(config: &BrokerConfig) -> String {
     bundle::of_files(&RealHost::new(), config)
 }
 
-/// Plans to make the stopped controller of `config` the only voter, with its own metadata or that in the log directory `from`.
+/// Plans to make the stopped controller described by `config` the only voter. The metadata comes from the log
+/// directory `from` if one is given, and otherwise from the controller's own directory.
 ///
 /// # Errors
-/// [`RecoveryError`] says why that is not possible, or not needed.
+/// [`RecoveryError`] says why recovery is not possible or not needed.
 pub fn plan_quorum_recovery<'a>(
     config: &'a BrokerConfig,
     from: Option<&'a Path>,
@@ -211,7 +213,8 @@ pub fn plan_quorum_recovery<'a>(
     Box::pin(async move { QuorumRecovery::plan_on(&RealHost::new(), config, from).await })
 }
 
-/// Follows the metadata quorum that `settings` names, and keeps its log in `dir`, until the last receiver is dropped.
+/// Follows the metadata quorum given in `settings` as an observer, storing its log in `dir`, until the last
+/// receiver is dropped.
 ///
 /// # Errors
 /// Returns [`MetadataError`] if the log cannot be opened.

@@ -1,7 +1,9 @@
-//! Whose requests are slow, refused or throttled (O4). Pure.
+//! Per-client metrics that show whose requests are slow, rejected or throttled. This module does no I/O.
 //!
-//! **Invariants:** the series are bounded whatever clients call themselves; a request takes one lock, which it shares with
-//! its own client's connections only; totals by API never fall.
+//! **Invariants:**
+//! - The number of series is bounded, whatever names clients use.
+//! - A request takes one lock, which it shares only with other connections of the same client.
+//! - The totals for each API never decrease.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,16 +15,17 @@ use klamm_protocol::time::MonoMs;
 
 use crate::observability::exposition::{Exposition, OTHER, label};
 
-/// Pairs of user and client id that are told apart; and as many users more, without their client ids.
+/// The number of pairs of user and client id that are tracked separately. Beyond that, the same number of
+/// additional users is tracked without client ids.
 const CLIENTS_MAX: usize = 200;
-/// Pairs of API and error that are listed for each, the refusals first.
+/// The number of pairs of API and error that are listed for each client. Authorization failures come first.
 const ERRORS_MAX: usize = 16;
-/// A client without a connection keeps its place for a few scrapes.
+/// How long a client without a connection is retained, which is long enough for a few scrapes.
 const KEPT_MS: u64 = 300_000;
 const BOUNDS_US: [u64; 11] =
     [250, 1_000, 2_500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000, u64::MAX];
 
-/// The counts of all clients.
+/// The request statistics of all clients.
 #[derive(Default)]
 pub(crate) struct Activity(Mutex<Clients>);
 
@@ -33,7 +36,7 @@ struct Clients {
     swept: MonoMs,
 }
 
-/// Those of one user under one client id.
+/// The statistics of one pair of user and client id.
 #[derive(Default)]
 pub(crate) struct ClientCounts(Mutex<Counts>);
 
@@ -42,7 +45,7 @@ struct Counts {
     times: BTreeMap<ApiKey, Times>,
     errors: BTreeMap<(ApiKey, &'static str), u64>,
     throttled_ms: BTreeMap<Quota, u64>,
-    /// It has been asked for, or had a connection, since the last sweep.
+    /// Whether the client has been looked up or has had a connection since the last sweep.
     is_seen: bool,
 }
 
@@ -94,13 +97,17 @@ impl Activity {
         let each = || {
             each.iter().map(|([user, client], counts)| (("user", &**user), ("client_id", &**client), counts))
         };
-        out.family("client_request_seconds", "summary", "Requests and their time, by who sent them");
+        out.family("client_request_seconds", "summary", "Number and total duration of requests, by client");
         for (user, client, counts) in each() {
             for (api, times) in &counts.times {
                 out.timed(&[user, client, ("api", api.name())], times.by_bound.iter().sum(), times.sum_us);
             }
         }
-        out.family("client_request_errors", "counter", "Answers by their first error, and by who got them");
+        out.family(
+            "client_request_errors",
+            "counter",
+            "Responses with an error, by client and first error code",
+        );
         for (user, client, counts) in each() {
             let mut errors: Vec<_> = counts.errors.iter().collect();
             errors.sort_by_key(|((_, error), count)| {
@@ -110,7 +117,7 @@ impl Activity {
                 out.sample("_total", &[user, client, ("api", api.name()), ("error", error)], count);
             }
         }
-        out.family("client_throttled_seconds", "counter", "Time that clients were told to wait, by quota");
+        out.family("client_throttled_seconds", "counter", "Time for which clients were throttled, by quota");
         for (user, client, counts) in each() {
             for (quota, ms) in &counts.throttled_ms {
                 out.sample("_total", &[user, client, ("quota", quota.key())], *ms as f64 / 1e3);
@@ -150,10 +157,12 @@ impl Counts {
         out.family(
             "request_seconds",
             "histogram",
-            "From a request's turn until its answer is ready, long polls included",
+            "Time from the start of a request's handling until its response is ready, including long \
+             polls",
         );
         for (api, times) in &self.times {
-            let (api, mut count) = (("api", api.name()), 0);
+            let api = ("api", api.name());
+            let mut count = 0;
             for (bound_us, more) in BOUNDS_US.into_iter().zip(times.by_bound) {
                 count += more;
                 let bound = if bound_us == u64::MAX {
@@ -165,7 +174,7 @@ impl Counts {
             }
             out.timed(&[api], count, times.sum_us);
         }
-        out.family("request_errors", "counter", "Answers by their first error");
+        out.family("request_errors", "counter", "Responses with an error, by first error code");
         for ((api, error), count) in &self.errors {
             out.sample("_total", &[("api", api.name()), ("error", error)], count);
         }
@@ -173,7 +182,7 @@ impl Counts {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("nothing panics in here")
+    mutex.lock().expect("no code panics while holding this lock")
 }
 
 #[cfg(test)]
@@ -181,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn o4_names_are_capped_escaped_and_forgotten_and_the_total_stays() {
+    fn names_are_capped_escaped_and_expired_while_totals_are_kept() {
         let activity = Activity::default();
         let lines = |part: &str| {
             let mut out = Exposition::default();

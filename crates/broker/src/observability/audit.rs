@@ -1,6 +1,7 @@
-//! Who has asked for which change, and what came of it: lines of the logger `klamm::audit`, beside logins and denials.
+//! The audit log of administrative changes: which principal requested each change, and its result. The lines
+//! go to the logger `klamm::audit`, together with authentications and denials.
 //!
-//! **Invariant:** a line has names, and never a config's value, a credential or an HMAC.
+//! **Invariant:** a line contains names, but never a config value, a credential or an HMAC.
 
 use std::sync::Arc;
 
@@ -12,10 +13,10 @@ use klamm_security::acl::Asker;
 
 use crate::request::{Frame, Handled};
 
-/// Of more things in one request the number is told.
+/// The number of resources that a line lists by name. Any further resources are only counted.
 const NAMES_MAX: usize = 50;
 
-/// Has `handle` answer, and tells of it if it is a change.
+/// Calls `handle`, and writes an audit line if the request is an administrative change.
 pub(crate) fn around(asker: &Arc<Asker>, frame: Frame, handle: impl FnOnce(Frame) -> Handled) -> Handled {
     let Some(what) = change(&frame) else { return handle(frame) };
     let client_id = format!("{:.200}", frame.header.client_id.as_deref().unwrap_or_default());
@@ -31,7 +32,7 @@ pub(crate) fn around(asker: &Arc<Asker>, frame: Frame, handle: impl FnOnce(Frame
     }))
 }
 
-/// Written when it is dropped: who hangs up does not take the change back.
+/// An audit line. It is written on drop, because a change takes effect even if the client disconnects.
 struct Line {
     asker: Arc<Asker>,
     api: &'static str,
@@ -47,7 +48,8 @@ impl Drop for Line {
     }
 }
 
-/// `None` for what changes nothing, or is clients' daily work.
+/// Describes the change that the request makes. Returns `None` for read-only requests and routine client
+/// traffic.
 fn change(frame: &Frame) -> Option<String> {
     macro_rules! of {
         ($module:ident :: $request:ident) => {
@@ -155,8 +157,8 @@ fn acl([permission, operation, kind, pattern]: [i8; 4], names: [Option<WireStr>;
         IdempotentWrite CreateTokens DescribeTokens TwoPhaseCommit";
     let [principal, host, name] = names.map(|name| name.unwrap_or("any".into()));
     let kind = word("? any Topic Group Cluster TransactionalId DelegationToken User", kind);
-    let (permission, pattern) =
-        (word("? any deny allow", permission), word("? any matching literal prefixed", pattern));
+    let permission = word("? any deny allow", permission);
+    let pattern = word("? any matching literal prefixed", pattern);
     format!("{permission} {principal} from {host} {} on {pattern} {kind} {name}", word(OPERATIONS, operation))
 }
 
@@ -170,7 +172,7 @@ fn quotas(entry: m::alter_client_quotas::RequestEntryData) -> String {
     format!("{entity} ({values})")
 }
 
-/// Of `words`, in the order of Kafka's numbers.
+/// Picks the name of a Kafka enum code from the space-separated `names`, which are in code order.
 fn word(words: &str, number: i8) -> &str {
     words.split(' ').nth(number.cast_unsigned().into()).unwrap_or("?")
 }

@@ -1,18 +1,19 @@
-//! OpenMetrics text for series that are made at a scrape. Their labels hold what clients have chosen, and
-//! `prometheus-client` writes label values without escaping them.
+//! Writes OpenMetrics text for series that are built during a scrape.
+//!
+//! Their labels contain names chosen by clients, and `prometheus-client` does not escape label values.
 
 use std::fmt::{Display, Write as _};
 
-/// The label of everybody beyond a cap.
+/// The label value that stands for all clients beyond a cap.
 pub(crate) const OTHER: &str = "other";
 const LABEL_BYTES_MAX: usize = 128;
 
-/// What is kept of a name that a client has chosen.
+/// Truncates a client-chosen name for use as a label value.
 pub(crate) fn label(name: &str) -> &str {
     &name[..name.floor_char_boundary(LABEL_BYTES_MAX)]
 }
 
-/// The text so far, without its `# EOF`.
+/// The text written so far, without the final `# EOF`.
 #[derive(Default)]
 pub(crate) struct Exposition {
     pub(crate) text: String,
@@ -20,13 +21,13 @@ pub(crate) struct Exposition {
 }
 
 impl Exposition {
-    /// Begins `klamm_NAME`.
+    /// Starts the metric family `klamm_NAME`.
     pub(crate) fn family(&mut self, name: &'static str, kind: &str, help: &str) {
         self.family = name;
         let _ = writeln!(self.text, "# HELP klamm_{name} {help}.\n# TYPE klamm_{name} {kind}");
     }
 
-    /// One line of the family that was begun last.
+    /// Writes one sample of the current family.
     pub(crate) fn sample(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
         let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
         let labels: Vec<_> =
@@ -35,7 +36,7 @@ impl Exposition {
         let _ = writeln!(self.text, "klamm_{}{suffix}{labels} {value}", self.family);
     }
 
-    /// The two lines of so many events that took so long together.
+    /// Writes the `_count` and `_sum` samples for `count` events that took `total_us` in total.
     pub(crate) fn timed(&mut self, labels: &[(&str, &str)], count: u64, took_us: u64) {
         self.sample("_count", labels, count);
         self.sample("_sum", labels, took_us as f64 / 1e6);

@@ -1,17 +1,18 @@
-//! What is logged of each part of Klamm: what `KLAMM_LOG` says, and what was set since the start.
+//! The log level of each part of Klamm, from `KLAMM_LOG` and from changes made at run time.
 //!
-//! A logger is a part by the name that `KLAMM_LOG` gives it. The names are a promise to who has set them, and do not
-//! follow the code: each stands for the modules that do its part's work. Finer names than these count where they stand, and
-//! are not listed. Logging is the process's, so this state is, too.
+//! A logger is a name that `KLAMM_LOG` uses for one part of the broker. Operators depend on these names, so
+//! they stay stable when code moves, and each maps to the modules that implement its part. More specific
+//! names also work in a directive, but are not listed. Logging is global to the process, so this state is
+//! too.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use tracing::level_filters::LevelFilter;
 
-/// What decides wherever no directive names a part.
+/// The logger that applies wherever no directive matches.
 pub(crate) const ROOT: &str = "root";
-/// Kafka's words. Nothing here is ever fatal, so that logs nothing.
+/// Kafka's level names. Klamm logs nothing as fatal, so `FATAL` turns logging off.
 const LEVELS: [(&str, LevelFilter); 6] = [
     ("FATAL", LevelFilter::OFF),
     ("ERROR", LevelFilter::ERROR),
@@ -21,7 +22,7 @@ const LEVELS: [(&str, LevelFilter); 6] = [
     ("TRACE", LevelFilter::TRACE),
 ];
 
-/// `None` within a program that does its own logging.
+/// This is `None` when the broker is embedded in a program that configures its own logging.
 static IN_FORCE: Mutex<Option<InForce>> = Mutex::new(None);
 
 struct InForce {
@@ -38,7 +39,7 @@ macro_rules! loggers {
 
 struct Logger {
     name: &'static str,
-    /// The first tells the level.
+    /// The first module determines the level that is reported for the logger.
     modules: &'static [&'static str],
 }
 
@@ -67,20 +68,24 @@ const LOGGERS: &[Logger] = loggers![
     "root": ["root"],
 ];
 
-/// Lets levels be changed while the process runs. `given` is what `KLAMM_LOG` says; `apply` gets all [`directives`] anew.
+/// Enables changing log levels at run time. `initial` is the value of `KLAMM_LOG`. After each change, `apply`
+/// receives the complete [`directives`].
 pub fn install(given: String, apply: impl Fn(&str) + Send + 'static) {
     *in_force() = Some(InForce { given, set: BTreeMap::new(), apply: Box::new(apply) });
 }
 
-/// Each logger with its level, in Kafka's words, by name.
+/// Returns each logger with the Kafka name of its level, sorted by logger name.
 pub(crate) fn levels() -> impl Iterator<Item = (&'static str, &'static str)> {
     levels_by(in_force().as_ref().map_or_else(|| LevelFilter::current().to_string(), InForce::directives))
 }
 
-/// Sets levels, or without one goes back to `KLAMM_LOG`'s; all or none.
+/// Sets the levels of loggers. A level of `None` restores the level from `KLAMM_LOG`. Either all changes are
+/// applied or none.
 pub(crate) fn change(changes: &[(&str, Option<&str>)], validate_only: bool) -> Result<(), String> {
     let mut in_force = in_force();
-    let in_force = in_force.as_mut().ok_or("The program that this broker runs in decides what is logged")?;
+    let in_force = in_force
+        .as_mut()
+        .ok_or("Log levels cannot be changed because the program that embeds this broker controls logging")?;
     let mut set = in_force.set.clone();
     for (name, level) in changes {
         let logger = LOGGERS
@@ -116,10 +121,11 @@ impl InForce {
 }
 
 fn in_force() -> MutexGuard<'static, Option<InForce>> {
-    IN_FORCE.lock().expect("nothing panics in here")
+    IN_FORCE.lock().expect("no code panics while holding this lock")
 }
 
-/// The longest name counts that a module begins with, and of equal ones the last.
+/// Computes each logger's level. The longest name that is a prefix of the module wins, and among equal names
+/// the last.
 fn levels_by(directives: String) -> impl Iterator<Item = (&'static str, &'static str)> {
     LOGGERS.iter().map(move |logger| {
         let all = directives.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| {
@@ -135,12 +141,13 @@ fn levels_by(directives: String) -> impl Iterator<Item = (&'static str, &'static
     })
 }
 
-/// What `KLAMM_LOG` says, with a directive of its own for each module that a logger in it stands for.
+/// Expands a `KLAMM_LOG` value by adding a directive for each module of every logger that it names.
 #[must_use]
 pub fn directives(of_loggers: &str) -> String {
     let directives = of_loggers.split(',').flat_map(|directive| {
         let (name, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
-        // The longest logger that the name begins with; what follows is a finer name within it.
+        // Find the longest logger name that is a prefix. The remainder is a submodule path within that
+        // logger.
         let within = |logger: &Logger| {
             let finer = name.trim().strip_prefix(logger.name)?;
             (finer.is_empty() || finer.starts_with("::")).then(|| (finer.to_owned(), logger.modules))
@@ -164,15 +171,17 @@ mod tests {
     use super::*;
 
     fn levels_with(filter: &str) -> Vec<(&'static str, &'static str)> {
-        EnvFilter::builder().parse(directives(filter)).expect("a filter");
+        EnvFilter::builder().parse(directives(filter)).expect("the directives should parse");
         levels_by(directives(filter)).collect()
     }
 
     #[test]
-    fn levels_are_those_of_the_filter() {
+    fn levels_follow_the_filter() {
         let found =
             levels_with("info,klamm_broker=error,klamm_broker::net=debug,klamm_broker::log_manager=trace");
-        let level = |wanted: &str| found.iter().find(|(name, _)| *name == wanted).expect("is listed").1;
+        let level = |wanted: &str| {
+            found.iter().find(|(name, _)| *name == wanted).expect("the logger should be listed").1
+        };
         assert_eq!(level("root"), "INFO");
         assert_eq!(level("klamm_broker"), "ERROR");
         assert_eq!(level("klamm_broker::fetch"), "ERROR");
@@ -183,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_logger_stands_for_the_modules_that_do_its_work() {
+    fn a_logger_expands_to_its_modules() {
         assert_eq!(directives("warn"), "warn");
         assert_eq!(
             directives("warn,klamm_broker::log_manager=info"),
@@ -196,9 +205,11 @@ mod tests {
 
     fn logs(path: &Path) -> bool {
         if path.is_dir() {
-            return fs::read_dir(path).expect("a module").any(|entry| logs(&entry.expect("a file").path()));
+            return fs::read_dir(path)
+                .expect("the directory should be readable")
+                .any(|entry| logs(&entry.expect("the entry should be readable").path()));
         }
-        let text = fs::read_to_string(path).expect("a source file");
+        let text = fs::read_to_string(path).expect("the source file should be readable");
         ["error", "warn", "info", "debug", "trace"]
             .iter()
             .any(|level| text.contains(&format!("tracing::{level}!(")))
@@ -208,16 +219,20 @@ mod tests {
     fn every_module_that_logs_has_a_logger() {
         for folder in ["broker", "storage"] {
             let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join("src");
-            for entry in fs::read_dir(sources).expect("the sources") {
-                let path = entry.expect("a module").path();
-                let module = path.file_stem().expect("a name").to_str().expect("in ASCII");
-                // Tests only.
+            for entry in fs::read_dir(sources).expect("the source directory should be readable") {
+                let path = entry.expect("the entry should be readable").path();
+                let module = path
+                    .file_stem()
+                    .expect("the path should have a file name")
+                    .to_str()
+                    .expect("the name should be ASCII");
+                // These modules log only in tests.
                 if ["simulation", "loggers"].contains(&module) || module.ends_with("_tests") {
                     continue;
                 }
                 let name = format!("klamm_{folder}::{module}");
                 let mut known = LOGGERS.iter().flat_map(|logger| logger.modules);
-                assert!(!logs(&path) || known.any(|known| known.starts_with(&name)), "list {name} above");
+                assert!(!logs(&path) || known.any(|known| known.starts_with(&name)), "add {name} to LOGGERS");
             }
         }
     }

@@ -1,6 +1,6 @@
-//! What the broker counts, in Prometheus' text format on the HTTP port.
+//! The broker's metrics, which the HTTP port serves in Prometheus' text format.
 //!
-//! Counters are bumped on hot paths: relaxed atomics, no labels there.
+//! Counters that are incremented on hot paths are relaxed atomics without labels.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 
 use klamm_storage::metrics::StorageMetrics;
 
-/// Whose figure it is.
+/// The label of a per-topic metric.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct TopicLabel {
     pub(crate) topic: String,
@@ -70,55 +70,67 @@ impl Metrics {
         ) {
             registry.register(name, help, metric.clone());
         }
-        register(&mut registry, "failed_logins", "Logins with a wrong user or password", failed_logins);
+        register(
+            &mut registry,
+            "failed_logins",
+            "Authentication attempts with a wrong user name or password",
+            failed_logins,
+        );
         register(
             &mut registry,
             "failed_reloads",
-            "Changed stores or logins that were not put in force",
+            "Changed key stores or credentials that could not be applied",
             failed_reloads,
         );
         Self {
             scrape: Mutex::default(),
-            connections_accepted: metric!("connections_accepted", "Connections accepted since the start"),
-            connections_refused: metric!("connections_refused", "Connections closed at once by a limit"),
+            connections_accepted: metric!("connections_accepted", "Connections accepted since startup"),
+            connections_refused: metric!(
+                "connections_refused",
+                "Connections closed immediately because of a connection limit"
+            ),
             connections_throttled: metric!(
                 "connections_throttled",
-                "Connections closed by the quota of their address"
+                "Connections closed because their IP address exceeded its connection rate quota"
             ),
-            connections: metric!("connections", "Connections now open"),
+            connections: metric!("connections", "Currently open connections"),
             bytes_in: metric!("received_bytes", "Bytes read from clients"),
             bytes_out: metric!("sent_bytes", "Bytes sent to clients"),
             requests: metric!("requests", "Requests handled"),
             produced_records: metric!("produced_records", "Records that passed validation"),
             produced_bytes: metric!("produced_bytes", "Bytes of batches that passed validation"),
             fetched_bytes: metric!("fetched_bytes", "Bytes of batches returned by Fetch"),
-            fetch_sessions: metric!("fetch_sessions", "Fetch sessions now open"),
+            fetch_sessions: metric!("fetch_sessions", "Currently open fetch sessions"),
             request_memory_bytes: metric!("request_memory_bytes", "Memory held by requests being read"),
             topics: metric!("topics", "Topics"),
             partitions: metric!("partitions", "Partitions led by this broker"),
             under_replicated_partitions: metric!(
                 "under_replicated_partitions",
-                "Partitions led by this broker of which some replica is not in sync"
+                "Partitions led by this broker that have an out-of-sync replica"
             ),
             under_min_isr_partitions: metric!(
                 "under_min_isr_partitions",
-                "Partitions led by this broker that refuse acks=all by min.insync.replicas"
+                "Partitions led by this broker that reject acks=all because the ISR is below \
+                 min.insync.replicas"
             ),
-            offline_partitions: metric!("offline_partitions", "Partitions of the cluster that nobody leads"),
+            offline_partitions: metric!(
+                "offline_partitions",
+                "Partitions in the cluster that have no leader"
+            ),
             isr_changes: metric!(
                 "isr_changes",
-                "Changes of in-sync replicas that the controller has made for this broker"
+                "ISR changes that the controller has accepted from this broker"
             ),
             metadata_offset: metric!("metadata_offset", "Offset of the last applied metadata record"),
             metadata_lag: metric!(
                 "metadata_lag",
-                "Committed metadata records that this broker does not have yet"
+                "Committed metadata records that this node has not yet replicated"
             ),
             quorum_epoch: metric!(
                 "quorum_epoch",
-                "Latest epoch of the controllers' quorum: each election begins one"
+                "Latest epoch of the controller quorum; each election starts a new epoch"
             ),
-            quorum_leads: metric!("quorum_leads", "1 while this controller decides for a cluster"),
+            quorum_leads: metric!("quorum_leads", "1 while this node is the active controller of a cluster"),
             log_size_bytes: metric!("log_size_bytes", "Bytes of a topic's segments on this broker"),
             storage: Arc::new(StorageMetrics::register(&mut registry)),
             registry,
@@ -132,7 +144,7 @@ impl Metrics {
         }
     }
 
-    /// The text that `/metrics` answers.
+    /// Renders the metrics as text for `/metrics`.
     pub(crate) fn render(&self) -> String {
         let mut text = String::new();
         // Writing to a String cannot fail.

@@ -1,4 +1,4 @@
-//! What Linux says of this process, for `/metrics`; elsewhere nothing.
+//! Process metrics for `/metrics`, read from Linux's `/proc`. Other systems report none.
 
 use std::fs;
 
@@ -7,10 +7,10 @@ use crate::observability::exposition::Exposition;
 /// `USER_HZ`, the same on every architecture that Klamm builds for.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// May block.
+/// Renders the process metrics. This may block.
 pub(crate) fn metrics() -> String {
     let mut out = Exposition::default();
-    // The word so far behind the last `mark` in a file.
+    // Parses the word at `index` after the last `marker` in a file.
     let number = |file: &str, mark: &str, place| -> Option<f64> {
         fs::read_to_string(format!("/proc/self/{file}"))
             .ok()?
@@ -22,13 +22,13 @@ pub(crate) fn metrics() -> String {
             .ok()
     };
     if let Some((user, system)) = number("stat", ")", 11).zip(number("stat", ")", 12)) {
-        out.family("process_cpu_seconds", "counter", "Time that this process has computed");
+        out.family("process_cpu_seconds", "counter", "User and system CPU time of this process");
         out.sample("_total", &[], (user + system) / TICKS_PER_SECOND);
     }
     for (name, help, value) in [
         (
             "process_resident_memory_bytes",
-            "Memory of this process",
+            "Resident memory of this process",
             number("status", "VmRSS:", 0).map(|kib| kib * 1024.0),
         ),
         (
@@ -36,7 +36,11 @@ pub(crate) fn metrics() -> String {
             "Open files and sockets",
             fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64),
         ),
-        ("process_max_fds", "How many there may be", number("limits", "Max open files", 0)),
+        (
+            "process_max_fds",
+            "Maximum number of open files and sockets",
+            number("limits", "Max open files", 0),
+        ),
     ] {
         let Some(value) = value else { continue };
         out.family(name, "gauge", help);

@@ -1,4 +1,5 @@
-//! Metrics that clients push (KIP-714): what is wanted of whom, whose turn it is, and what `/metrics` shows of it. Pure.
+//! Client telemetry (KIP-714): which metrics each client should push, when it may push, and how `/metrics`
+//! exposes the results. This module does no I/O.
 
 mod clients;
 mod series;
@@ -13,7 +14,7 @@ pub(crate) use clients::Wanted;
 use series::AllSeries;
 pub(crate) use series::Report;
 
-/// The configs of each.
+/// Returns the configs of each client metrics subscription.
 pub(crate) fn subscriptions(image: &MetadataImage) -> impl Iterator<Item = &ConfigValues> {
     let kind = ConfigResourceType::ClientMetrics;
     image
@@ -22,22 +23,24 @@ pub(crate) fn subscriptions(image: &MetadataImage) -> impl Iterator<Item = &Conf
         .map_while(move |(it, values)| (it.resource_type == kind).then_some(values))
 }
 
-/// That of one broker.
+/// The client telemetry state of one broker.
 #[derive(Default)]
 pub(crate) struct Telemetry {
-    /// With the configs that they were compiled from.
+    /// The compiled subscriptions, with the configs that they were compiled from.
     subscriptions: Mutex<(Vec<ConfigValues>, Vec<Subscription>)>,
     clients: Mutex<Clients>,
     series: Mutex<AllSeries>,
 }
 
 impl Telemetry {
-    /// Of a client as [`Subscription::matches`] takes it.
+    /// Returns the combined subscription for `client`, which has the form that [`Subscription::matches`]
+    /// takes.
     pub(crate) fn wanted(&self, image: &MetadataImage, client: [&str; 6]) -> Wanted {
         let configs: Vec<_> = subscriptions(image).cloned().collect();
-        let (known, subscriptions) = &mut *self.subscriptions.lock().expect("nothing panics in here");
+        let (known, subscriptions) =
+            &mut *self.subscriptions.lock().expect("no code panics while holding this lock");
         if *known != configs {
-            // A pattern that only Java reads matches nobody.
+            // A pattern that only Java's regex engine can parse matches no client.
             *subscriptions = configs
                 .iter()
                 .flat_map(|values| Subscription::of(values.iter().map(|(key, text)| (&**key, &**text))))
@@ -48,10 +51,10 @@ impl Telemetry {
     }
 
     pub(crate) fn clients(&self) -> MutexGuard<'_, Clients> {
-        self.clients.lock().expect("nothing panics in here")
+        self.clients.lock().expect("no code panics while holding this lock")
     }
 
     pub(crate) fn series(&self) -> MutexGuard<'_, AllSeries> {
-        self.series.lock().expect("nothing panics in here")
+        self.series.lock().expect("no code panics while holding this lock")
     }
 }
