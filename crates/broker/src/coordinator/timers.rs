@@ -1,11 +1,11 @@
-//! The timers of one shard: one deadline a key, the earliest first.
+//! The timers of one shard. Each key has one deadline, and the earliest deadline fires first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_coordinator::contract::TimerOp;
 use klamm_protocol::time::MonoMs;
 
-/// Invariant: both sides hold the same pairs.
+/// Invariant: `deadlines` and `queue` contain the same pairs.
 pub(super) struct Timers<T> {
     deadlines: BTreeMap<T, MonoMs>,
     queue: BTreeSet<(MonoMs, T)>,
@@ -32,12 +32,12 @@ impl<T: Ord + Clone> Timers<T> {
         }
     }
 
-    /// When the first one fires.
+    /// Returns the earliest deadline.
     pub(super) fn next(&self) -> Option<MonoMs> {
         self.queue.first().map(|(at, _)| *at)
     }
 
-    /// Takes one that is due.
+    /// Removes and returns the earliest timer, if it is due.
     pub(super) fn take_due(&mut self, now: MonoMs) -> Option<T> {
         if self.next()? > now {
             return None;

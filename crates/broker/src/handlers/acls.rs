@@ -1,4 +1,5 @@
-//! DescribeAcls, CreateAcls and DeleteAcls, versions 1 to 3 (KIP-140, KIP-290). Without an authorizer: SECURITY_DISABLED.
+//! DescribeAcls, CreateAcls and DeleteAcls, versions 1 to 3 (KIP-140, KIP-290). Without an authorizer, they
+//! fail with `SECURITY_DISABLED`.
 
 use std::collections::BTreeMap;
 
@@ -17,17 +18,17 @@ use super::context::AdminContext;
 use crate::request::{CloseReason, told};
 use klamm_host::Host;
 
-/// Of either request that has one.
+/// Builds an `AclFilter` from a DescribeAcls request or a DeleteAcls filter, which have the same fields.
 macro_rules! filter {
-    ($of:expr) => {
+    ($source:expr) => {
         AclFilter {
-            resource_type: $of.resource_type_filter,
-            resource_name: $of.resource_name_filter.as_deref().map(str::to_owned),
-            pattern_type: $of.pattern_type_filter,
-            principal: $of.principal_filter.as_deref().map(str::to_owned),
-            host: $of.host_filter.as_deref().map(str::to_owned),
-            operation: $of.operation,
-            permission_type: $of.permission_type,
+            resource_type: $source.resource_type_filter,
+            resource_name: $source.resource_name_filter.as_deref().map(str::to_owned),
+            pattern_type: $source.pattern_type_filter,
+            principal: $source.principal_filter.as_deref().map(str::to_owned),
+            host: $source.host_filter.as_deref().map(str::to_owned),
+            operation: $source.operation,
+            permission_type: $source.permission_type,
         }
     };
 }
@@ -43,7 +44,8 @@ pub(super) async fn describe<H: Host>(
             ..Default::default()
         };
     }
-    let (filter, mut found) = (filter!(request), BTreeMap::<_, Vec<_>>::new());
+    let filter = filter!(request);
+    let mut found = BTreeMap::<_, Vec<_>>::new();
     for acl in cx.image.acls().values().filter(|acl| filter.matches(acl)) {
         let DeleteAclsMatchingAcl {
             resource_type,

@@ -1,9 +1,11 @@
-//! AddOffsetsToTxn, versions 0 to 4: a group's offsets join a transaction, which is to say the partition
-//! of `__consumer_offsets` that the group belongs to.
+//! AddOffsetsToTxn, versions 0 to 4. Adds a group's offsets to a transaction, by adding the group's partition
+//! of `__consumer_offsets`.
 //!
-//! - 2: PRODUCER_FENCED instead of INVALID_PRODUCER_EPOCH (KIP-588). 4: TRANSACTION_ABORTABLE (KIP-890).
+//! - Version 2: `PRODUCER_FENCED` replaces `INVALID_PRODUCER_EPOCH` (KIP-588).
+//! - Version 4: `TRANSACTION_ABORTABLE` (KIP-890).
 //!
-//! The errors are those of AddPartitionsToTxn; COORDINATOR_NOT_AVAILABLE if that topic cannot be created.
+//! The errors are those of AddPartitionsToTxn, plus `COORDINATOR_NOT_AVAILABLE` if the offsets topic cannot
+//! be created.
 
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ use crate::coordinator::OFFSETS_TOPIC;
 use crate::transactions;
 use klamm_host::Host;
 
-/// From here on a client knows PRODUCER_FENCED.
+/// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 2;
 
 pub(super) async fn handle<H: Host>(
@@ -32,13 +34,15 @@ pub(super) async fn handle<H: Host>(
 }
 
 async fn add<H: Host>(broker: &Arc<Broker<H>>, request: &AddOffsetsToTxnRequest) -> Result<(), ErrorCode> {
-    // Some clients look for the group's coordinator, which would create the topic, only after this request.
+    // Finding the group's coordinator would create the topic, but some clients only do that after this
+    // request.
     find_coordinator::create_offsets_topic(broker).await;
     let partition = broker.coordinators.groups.partition_of(&request.group_id);
     let mut partitions = Partitions::default();
     partitions.insert(OFFSETS_TOPIC, partition.ok_or(ErrorCode::CoordinatorNotAvailable)?);
     let producer =
         Producer { id: ProducerId(request.producer_id), epoch: ProducerEpoch(request.producer_epoch) };
-    // Whoever sends this has no epoch for each transaction.
+    // A client that sends this request does not bump its epoch for each transaction, so the transaction
+    // version is 0.
     transactions::add(broker, &request.transactional_id, producer, partitions, 0).await
 }

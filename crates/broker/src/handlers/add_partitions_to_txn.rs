@@ -1,21 +1,25 @@
-//! AddPartitionsToTxn, versions 0 to 5: partitions join a transaction, or are verified to be in it.
+//! AddPartitionsToTxn, versions 0 to 5. Adds partitions to a transaction, or verifies that they are part of
+//! it.
 //!
-//! Up to version 3 one transaction of a client; from 4 on several, as brokers ask for the partitions they
-//! lead (KIP-890). If one partition does not exist, none joins: the others get OPERATION_NOT_ATTEMPTED.
+//! Up to version 3, a client sends the request for one transaction. From version 4, brokers send it for the
+//! partitions that they lead, and it may contain several transactions (KIP-890). If one partition does not
+//! exist, none is added, and the others get `OPERATION_NOT_ATTEMPTED`.
 //!
-//! - 2: PRODUCER_FENCED instead of INVALID_PRODUCER_EPOCH (KIP-588). 4: batches, `VerifyOnly`.
-//!   5: TRANSACTION_ABORTABLE.
+//! - Version 2: `PRODUCER_FENCED` replaces `INVALID_PRODUCER_EPOCH` (KIP-588).
+//! - Version 4: batching and `VerifyOnly`.
+//! - Version 5: `TRANSACTION_ABORTABLE`.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | INVALID_REQUEST | an empty transactional id |
-//! | UNKNOWN_TOPIC_OR_PARTITION, OPERATION_NOT_ATTEMPTED | a partition does not exist; another does not |
-//! | TOPIC_AUTHORIZATION_FAILED | a client adds an internal topic |
-//! | INVALID_PRODUCER_ID_MAPPING | the transactional id is unknown, or another producer's |
-//! | PRODUCER_FENCED | another epoch |
-//! | CONCURRENT_TRANSACTIONS | the markers of the last transaction take their time |
-//! | TRANSACTION_ABORTABLE | only verified, and not in the transaction |
-//! | COORDINATOR_LOAD_IN_PROGRESS, NOT_COORDINATOR | there is no answer now |
+//! | `INVALID_REQUEST` | The transactional id is empty. |
+//! | `UNKNOWN_TOPIC_OR_PARTITION` | The partition does not exist. |
+//! | `OPERATION_NOT_ATTEMPTED` | Another partition in the request cannot be added. |
+//! | `TOPIC_AUTHORIZATION_FAILED` | A client tried to add an internal topic. |
+//! | `INVALID_PRODUCER_ID_MAPPING` | The transactional id is unknown or belongs to another producer. |
+//! | `PRODUCER_FENCED` | The producer epoch does not match. |
+//! | `CONCURRENT_TRANSACTIONS` | The previous transaction's markers are still being written. |
+//! | `TRANSACTION_ABORTABLE` | With `VerifyOnly`, the partition is not in the transaction. |
+//! | `COORDINATOR_LOAD_IN_PROGRESS`, `NOT_COORDINATOR` | The coordinator is loading or is on another broker. |
 
 use klamm_coordinator::transaction::{EPOCH_BUMP_LEVEL, Partitions, Producer};
 use klamm_protocol::error_code::ErrorCode;
@@ -32,9 +36,9 @@ use crate::kraft::topic_names::is_internal;
 use crate::transactions::{add, verify};
 use klamm_host::Host;
 
-/// From here on a client knows PRODUCER_FENCED.
+/// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 2;
-/// From here on a request has several transactions.
+/// The first version in which a request can contain several transactions.
 const BATCH_VERSION_MIN: i16 = 4;
 
 pub(super) async fn handle<H: Host>(
@@ -94,8 +98,10 @@ async fn add_all<H: Host>(
     }
 }
 
-/// One partition that cannot join keeps all out. A client does not add internal topics: offsets join by
-/// their own API, which chooses the partition itself.
+/// Returns the per-partition errors if any partition cannot be added, in which case none is.
+///
+/// A client may not add internal topics. Offsets are added with AddOffsetsToTxn, which chooses the partition
+/// itself.
 fn refuse(
     topics: &[AddPartitionsToTxnTopic],
     is_client: bool,
@@ -120,7 +126,7 @@ fn refuse(
     })
 }
 
-/// Those that were to be verified and are not in the transaction.
+/// Adds or verifies the partitions. Returns those that were to be verified but are not in the transaction.
 async fn ask_coordinator<H: Host>(
     broker: &Broker<H>,
     transaction: &AddPartitionsToTxnTransaction,
@@ -186,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn one_partition_that_cannot_join_keeps_all_out() {
+    fn one_invalid_partition_fails_the_whole_request() {
         use ErrorCode::{
             OperationNotAttempted as Other, TopicAuthorizationFailed as Forbidden,
             UnknownTopicOrPartition as Unknown,
@@ -196,6 +202,10 @@ mod tests {
         assert_eq!(errors(&[("none", &[0])], false), Some(vec![Unknown]));
         let internal = [("t", &[0][..]), ("__consumer_offsets", &[1]), ("__transaction_state", &[0])];
         assert_eq!(errors(&internal, true), Some(vec![Other, Forbidden, Forbidden]));
-        assert_eq!(errors(&internal, false), None, "as a group's coordinator asks");
+        assert_eq!(
+            errors(&internal, false),
+            None,
+            "brokers may add internal topics, as a group coordinator does"
+        );
     }
 }

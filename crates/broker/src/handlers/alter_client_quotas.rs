@@ -1,4 +1,4 @@
-//! AlterClientQuotas, versions 0 and 1 (KIP-546). The controller decides.
+//! AlterClientQuotas, versions 0 and 1 (KIP-546). The controller applies the changes.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub(super) async fn handle<H: Host>(
     request: AlterClientQuotasRequest,
 ) -> Result<AlterClientQuotasResponse, CloseReason> {
     let changes = request.entries.iter().map(|entry| {
-        // Of a type that is named twice the last counts, as in Kafka.
+        // As in Kafka, the last entry wins if an entity type is listed twice.
         let parts = entry
             .entity
             .iter()

@@ -1,6 +1,8 @@
-//! IncrementalAlterConfigs, versions 0 to 1 (KIP-339), and AlterConfigs, versions 0 to 2. The controller decides.
+//! IncrementalAlterConfigs, versions 0 and 1 (KIP-339), and AlterConfigs, versions 0 to 2. The controller
+//! applies the changes.
 //!
-//! A resource that is named twice is refused as a whole, as in Kafka. Loggers are [`super::logger_changes`]'.
+//! As in Kafka, all changes to a resource are rejected if it is listed twice. [`super::logger_changes`]
+//! handles changes to loggers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,12 +99,13 @@ pub(super) async fn handle_full<H: Host>(
     AlterConfigsResponse { responses: responses.collect(), ..Default::default() }
 }
 
-/// What is asked per resource, with what is refused before it reaches the controller.
+/// The requested changes by resource, including those that are rejected before they reach the controller.
 struct Alterations<C> {
-    /// The broker that is asked; a controller answers for all.
+    /// The id of the broker that received the request, or `None` on a controller, which handles requests for
+    /// all brokers.
     node: Option<NodeId>,
     by_resource: BTreeMap<ConfigResource, Result<C, ApiError>>,
-    /// Keys that are stored and described, and change nothing here.
+    /// Keys that are stored and described, but have no effect in Klamm.
     without_effect: Vec<(ConfigResource, String)>,
 }
 
@@ -134,7 +137,7 @@ impl<C> Alterations<C> {
                 ErrorCode::InvalidRequest,
                 format!("Configs of resource type {code} cannot be altered here"),
             )),
-            // Who means another broker has reached the wrong one.
+            // A request for another broker's configuration was sent to the wrong broker.
             ConfigResourceType::Broker => match self.node {
                 Some(own) if name.parse().is_ok_and(|other| NodeId(other) != own) => Err(ApiError::new(
                     ErrorCode::InvalidRequest,
@@ -165,7 +168,7 @@ impl<C> Alterations<C> {
     }
 }
 
-/// Whoever set such a key may wait for something to happen.
+/// Logs a warning for each stored key that has no effect, because the operator who set it may expect one.
 fn tell(without_effect: &[(ConfigResource, String)], outcomes: &[Outcome]) {
     let altered = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(resource, _)| resource);
     let altered: BTreeSet<_> = altered.collect_ordered();
@@ -174,7 +177,7 @@ fn tell(without_effect: &[(ConfigResource, String)], outcomes: &[Outcome]) {
             tracing::warn!(
                 key,
                 resource = &*resource.name,
-                "this configuration is stored, and has no effect here"
+                "this setting was stored, but has no effect in Klamm"
             );
         }
     }

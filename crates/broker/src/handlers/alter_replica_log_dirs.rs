@@ -1,14 +1,15 @@
-//! AlterReplicaLogDirs, versions 1 to 2 (KIP-113): asks for partitions to be moved to other log directories.
+//! AlterReplicaLogDirs, versions 1 and 2 (KIP-113). Moves partitions to other log directories.
 //!
-//! Answered at once; the move goes on in the background (DescribeLogDirs shows it). Asking again with another
-//! directory takes the earlier move back, asking for the directory that it lies in only that.
+//! The response is sent immediately, and the move continues in the background, where DescribeLogDirs shows
+//! its progress. A later request for another directory replaces the earlier move. A request for the
+//! partition's current directory only cancels it.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | LOG_DIR_NOT_FOUND | the path is none of `log.dirs` |
-//! | INVALID_REPLICA_ASSIGNMENT | the directory is cordoned (KIP-1066) |
-//! | KAFKA_STORAGE_ERROR | the directory, or the one that the partition lies in, is offline |
-//! | UNKNOWN_TOPIC_OR_PARTITION | it is not here |
+//! | `LOG_DIR_NOT_FOUND` | The path is not in `log.dirs`. |
+//! | `INVALID_REPLICA_ASSIGNMENT` | The target directory is cordoned (KIP-1066). |
+//! | `KAFKA_STORAGE_ERROR` | The target directory or the partition's current directory is offline. |
+//! | `UNKNOWN_TOPIC_OR_PARTITION` | This broker does not have the partition. |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ pub(super) async fn handle<H: Host>(
     request: AlterReplicaLogDirsRequest,
 ) -> AlterReplicaLogDirsResponse {
     let mut results: Vec<AlterReplicaLogDirTopicResult> = Vec::new();
-    // A request may name very many, and one topic in several directories.
+    // Maps each topic to its index in `results`. A request may list very many topics, and may list one topic
+    // under several directories.
     let mut places: BTreeMap<&str, usize> = BTreeMap::new();
     for dir in &request.dirs {
         for topic in &dir.topics {
@@ -64,7 +66,7 @@ fn ask<H: Host>(broker: &Arc<Broker<H>>, path: &str, topic: &str, index: Partiti
             broker.dirs.request_move(&partition, to);
             ErrorCode::None
         }
-        // What Kafka keeps to here.
+        // Kafka uses this error code in this API.
         Err(Missing::NotLeader) => ErrorCode::ReplicaNotAvailable,
         Err(missing) => missing.error_code(),
     }

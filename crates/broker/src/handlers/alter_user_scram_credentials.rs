@@ -1,4 +1,5 @@
-//! AlterUserScramCredentials, version 0 (KIP-554). The salted password ends here: the controller gets the keys made of it.
+//! AlterUserScramCredentials, version 0 (KIP-554). The salted password goes no further than this handler. The
+//! controller receives only the keys that are derived from it.
 
 use klamm_cluster::controller::{ScramChange, questions};
 use klamm_protocol::messages::alter_user_scram_credentials::{
@@ -20,7 +21,7 @@ pub(super) async fn handle<H: Host>(
         credential: None,
     });
     let set = request.upsertions.iter().map(|it| {
-        // A mechanism that is neither is the controller's to refuse.
+        // The controller rejects unknown mechanisms.
         let hash = if it.mechanism == Hash::Sha256 as i8 { Hash::Sha256 } else { Hash::Sha512 };
         let credential = Some(hash.credential(&it.salt, &it.salted_password, it.iterations));
         ScramChange { user: it.name.to_string(), mechanism: it.mechanism, credential }

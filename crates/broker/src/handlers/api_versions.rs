@@ -1,13 +1,15 @@
 //! ApiVersions, versions 0 to 5 (KIP-35, KIP-511, KIP-584, KIP-1242).
 //!
-//! The response header is always version 0, and a request version that is not known is
-//! answered in version 0 with UNSUPPORTED_VERSION without looking at its body. That answer names this API
-//! alone: a client that finds the others there, too, asks no more, and never sees a feature.
+//! The response header is always version 0. A request with an unknown version gets a version 0 response with
+//! `UNSUPPORTED_VERSION`, and its body is not decoded. That response lists only ApiVersions itself. A client
+//! that found the other APIs in it would not retry, and would never see the features.
 //!
-//! - 3: flexible; client software name and version; supported and finalized features.
-//! - 5: the cluster and the node that the client means to reach. REBOOTSTRAP_REQUIRED for another one: what it knows of
-//!   its brokers is out of date.
-//! - below 4: features whose minimum level is 0 are left out; older Java clients throw on them.
+//! - Version 3: flexible encoding, the client software name and version, and supported and finalized
+//!   features.
+//! - Before version 4, features whose minimum level is 0 are omitted, because older Java clients throw an
+//!   exception on them.
+//! - Version 5: the cluster and the node that the client expects to reach. A mismatch means that the client's
+//!   metadata is stale, and fails with `REBOOTSTRAP_REQUIRED`.
 
 use klamm_cluster::features::{KRAFT_VERSION, SUPPORTED_FEATURES};
 use klamm_cluster::image::MetadataImage;
@@ -25,7 +27,7 @@ use crate::observability::telemetry;
 use crate::request::{Frame, Handled, Meta};
 use klamm_host::Host;
 
-/// A client that does not yet know whom it speaks to.
+/// The node id from a client that does not know yet which node it is connected to.
 const NO_NODE: i32 = -1;
 
 pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
@@ -65,11 +67,13 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
     let of_controller = broker.controller.remote().map(|controller| controller.served()).unwrap_or_default();
     let entry = |api: &ApiKey| {
         let versions = api.advertised_versions();
-        let (mut min_version, mut max_version) = (*versions.start(), *versions.end());
-        // What is forwarded must be known to both.
+        let mut min_version = *versions.start();
+        let mut max_version = *versions.end();
+        // A forwarded API must use a version that both this broker and the controller support.
         if !of_controller.is_empty() && FORWARDED.contains(api) {
             let (least, greatest) = of_controller.get(&api.code()).copied().unwrap_or((0, -1));
-            (min_version, max_version) = (min_version.max(least), max_version.min(greatest));
+            min_version = min_version.max(least);
+            max_version = max_version.min(greatest);
         }
         let is_common = min_version <= max_version;
         is_common.then(|| ApiVersion { api_key: api.code(), min_version, max_version, ..Default::default() })
@@ -78,7 +82,8 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
         let api_keys = entry(&ApiKey::ApiVersions).into_iter().collect();
         return ApiVersionsResponse { error_code: error.code(), api_keys, ..Default::default() };
     }
-    // As of a Kafka without a plug-in for it: each librdkafka that is offered telemetry writes a line about that.
+    // Without subscriptions, hide the telemetry APIs, as Kafka does without a telemetry plugin. Every
+    // librdkafka client that is offered telemetry logs a line about it.
     let is_offered = |api: &&ApiKey| {
         !matches!(api, ApiKey::GetTelemetrySubscriptions | ApiKey::PushTelemetry)
             || telemetry::subscriptions(&broker.image.load()).next().is_some()
@@ -88,7 +93,7 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
     ApiVersionsResponse { api_keys, ..features(&broker.image.load(), is_dynamic, meta.version) }
 }
 
-/// What an answer of `version` says of features. `kraft.version` is 1 where the quorum `is_dynamic`.
+/// Returns the feature fields for a response of `version`. `kraft.version` is 1 if the quorum is dynamic.
 pub(crate) fn features(image: &MetadataImage, is_dynamic: bool, version: i16) -> ApiVersionsResponse {
     let supported_features = SUPPORTED_FEATURES
         .iter()
@@ -121,7 +126,8 @@ pub(crate) fn features(image: &MetadataImage, is_dynamic: bool, version: i16) ->
     }
 }
 
-/// The pattern that Kafka demands (KIP-511): letters and digits, with dots and dashes between them.
+/// Returns true if `text` matches Kafka's pattern (KIP-511): letters and digits, with dots and dashes only
+/// between them.
 fn is_software_name(text: &str) -> bool {
     let is_inner = |c: u8| c.is_ascii_alphanumeric() || c == b'-' || c == b'.';
     let bytes = text.as_bytes();

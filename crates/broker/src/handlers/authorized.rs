@@ -1,8 +1,9 @@
-//! Authorized operations as bits (KIP-430). Without an authorizer everything that a resource knows is allowed.
+//! Authorized operations as bit fields (KIP-430). Without an authorizer, every operation that applies to a
+//! resource is allowed.
 
 use klamm_cluster::acl::ResourceType;
 
-/// Not asked for.
+/// The value to send when the client did not request the authorized operations.
 pub(crate) const NOT_ASKED: i32 = i32::MIN;
 
 pub(crate) const TOPIC: i32 = bits(ResourceType::Topic);

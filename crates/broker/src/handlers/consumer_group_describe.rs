@@ -1,8 +1,9 @@
-//! ConsumerGroupDescribe, versions 0 and 1: consumer groups (KIP-848) with their members.
+//! ConsumerGroupDescribe, versions 0 and 1. Describes consumer groups (KIP-848) and their members.
 //!
-//! - 1: whether a member speaks the classic protocol.
+//! - Version 1: reports whether a member uses the classic protocol.
 //!
-//! UNSUPPORTED_VERSION where consumer groups are switched off, INVALID_GROUP_ID for an empty id.
+//! Fails with `UNSUPPORTED_VERSION` if consumer groups are disabled, and with `INVALID_GROUP_ID` for an empty
+//! group id.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;

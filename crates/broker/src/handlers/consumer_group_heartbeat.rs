@@ -1,9 +1,10 @@
-//! ConsumerGroupHeartbeat, versions 0 and 1 (KIP-848): a member of a consumer group joins, lives, reports and leaves.
+//! ConsumerGroupHeartbeat, versions 0 and 1 (KIP-848). A member of a consumer group uses it to join, stay
+//! alive, report its assignment and leave.
 //!
-//! - 1: a regular expression for topics, ids by the client.
+//! - Version 1: subscription by regular expression, and member ids that the client generates.
 //!
-//! UNSUPPORTED_VERSION where consumer groups are switched off; else the errors of the group
-//! (`klamm_coordinator::group::consumer`), and NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+//! Fails with `UNSUPPORTED_VERSION` if consumer groups are disabled. The other errors are `NOT_COORDINATOR`,
+//! `COORDINATOR_LOAD_IN_PROGRESS` and those of the group itself (`klamm_coordinator::group::consumer`).
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;

@@ -1,6 +1,7 @@
-//! What a handler is told beside the body of its request.
+//! The context that a handler receives together with its request.
 //!
-//! **Invariant:** nothing in here is a slice of the wire: a request may wait for long, and would keep its whole frame.
+//! **Invariant:** nothing in the context is a slice of a network buffer. A request may wait for a long time,
+//! and a slice would keep its whole frame in memory.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -23,19 +24,19 @@ use crate::request::{CloseReason, Frame};
 use crate::security::{Access, Security, Session};
 use klamm_host::Host;
 
-/// What the requests of one connection have in common.
+/// The state that all requests on one connection share.
 #[derive(Clone)]
 pub(crate) struct ConnectionContext<H: Host> {
     pub(crate) broker: Arc<Broker<H>>,
     pub(crate) listener_name: Arc<str>,
     pub(crate) session: Session,
-    /// The peer's address as Java writes it: `/127.0.0.1`.
+    /// The peer's address in Java's format, such as `/127.0.0.1`.
     pub(crate) client_host: WireStr,
-    /// As the last request had it; empty without one.
+    /// The client id of the latest request, or empty if it had none.
     pub(crate) client_id: WireStr,
     pub(crate) account: Arc<Account>,
     pub(crate) client_port: u16,
-    /// Its name and version (KIP-511), which are told before a login.
+    /// The client software name and version (KIP-511), which the client sends before it authenticates.
     pub(crate) client_software: Arc<OnceLock<[String; 2]>>,
     pub(crate) share_sessions: Arc<SessionOwner>,
 }
@@ -56,13 +57,15 @@ impl<H: Host> ConnectionContext<H> {
         }
     }
 
-    /// Takes the client id of `frame`, and the quotas of `image`.
+    /// Updates the context with the client id of `frame` and the quotas in `image`.
     pub(crate) fn follow(self: &mut Arc<Self>, frame: &Frame, image: &MetadataImage) {
         let client_id = frame.header.client_id.as_deref().unwrap_or_default();
-        // Once, as a rule: clients keep their id.
+        // This usually happens only once, because clients keep their id.
         if *self.client_id != *client_id || !self.account.follows(image) {
             let this = Arc::make_mut(self);
-            let (broker, asker, now) = (&this.broker, &this.session.asker, this.broker.host.mono());
+            let broker = &this.broker;
+            let asker = &this.session.asker;
+            let now = this.broker.host.mono();
             let user = asker.principal.strip_prefix("User:").unwrap_or(&asker.principal);
             let counts = broker.activity.of(user, client_id, now);
             this.account = Arc::new(Account::open(&broker.quotas, image, asker, client_id, counts, now));
@@ -74,14 +77,14 @@ impl<H: Host> ConnectionContext<H> {
 /// The context of one request.
 pub(crate) struct Context<H: Host> {
     connection: Arc<ConnectionContext<H>>,
-    /// `None` where everybody may do everything.
+    /// `None` if authorization is disabled.
     pub(crate) access: Option<Access>,
-    /// Of the request, and so of its response.
+    /// The API version of the request and its response.
     pub(crate) version: i16,
 }
 
 impl<H: Host> Context<H> {
-    /// That of `frame`, which came over `connection`.
+    /// Creates the context for `frame`, which arrived on `connection`.
     pub(crate) fn of(connection: &Arc<ConnectionContext<H>>, frame: &Frame) -> Self {
         let ConnectionContext { broker, session, .. } = &**connection;
         let access = broker
@@ -91,15 +94,15 @@ impl<H: Host> Context<H> {
         Self { connection: connection.clone(), access, version: frame.header.api_version }
     }
 
-    /// Waits until a response may be built from the broker's state: behind the owner's other such requests, and while its
-    /// unread responses overdraw the budget.
+    /// Waits until a response may be built from the broker's state. The request waits for its owner's other
+    /// such requests, and for as long as the owner's unread responses exceed the budget.
     pub(super) async fn take_turn(&self) -> OwnedSemaphorePermit {
         let turn = self.broker.turns.take(self.session.owner()).await;
         self.reserve(0).await;
         turn
     }
 
-    /// Waits for `bytes` of the memory for responses.
+    /// Waits until `bytes` of the response memory can be reserved.
     pub(super) async fn reserve(&self, bytes: usize) -> Holding {
         let host = &self.broker.host;
         let since = host.mono();
@@ -119,25 +122,26 @@ impl<H: Host> Deref for Context<H> {
     }
 }
 
-/// What those handlers are told that answer what a controller decides: on a broker that is its own controller, and on the
-/// controller of a quorum, to which brokers forward.
+/// The context for the admin requests that a controller handles. It is used on a standalone broker, and on a
+/// quorum controller to which brokers forward those requests.
 pub(crate) struct AdminContext<H: Host> {
     pub(crate) host: H,
     pub(crate) security: Arc<Security>,
     pub(crate) asker: Arc<Asker>,
-    /// `None` where everybody may do everything.
+    /// `None` if authorization is disabled.
     pub(crate) access: Option<Access>,
     pub(crate) account: Arc<Account>,
     pub(crate) controller: ControllerClient<H>,
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) layers: Arc<ConfigLayers>,
     pub(crate) image: Arc<MetadataImage>,
-    /// Of the request, and so of its response.
+    /// The API version of the request and its response.
     pub(crate) version: i16,
 }
 
 impl<H: Host> AdminContext<H> {
-    /// The controller's answer; without one the connection ends, and the client asks again.
+    /// Sends a request to the controller. If there is no response, the connection is closed and the client
+    /// retries.
     pub(super) async fn decide<A>(&self, question: Question<A>) -> Result<A, CloseReason> {
         self.controller.ask(question).await.map_err(|error| CloseReason::NoController(error.to_string()))
     }

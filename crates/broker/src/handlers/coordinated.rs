@@ -1,4 +1,4 @@
-//! What the requests of groups share.
+//! Helpers that the handlers of group requests share.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::context::Context;
 use crate::broker::Broker;
 use klamm_host::Host;
 
-/// Who asks.
+/// Describes the client that sent the request, for the group coordinator.
 pub(super) fn client<H: Host>(cx: &Context<H>) -> Client {
     Client {
         id: cx.client_id.clone(),
@@ -18,13 +18,13 @@ pub(super) fn client<H: Host>(cx: &Context<H>) -> Client {
     }
 }
 
-/// Whether consumer groups (KIP-848) are switched on, here and in the cluster.
+/// Returns true if consumer groups (KIP-848) are enabled both on this broker and in the cluster.
 pub(super) fn serves_consumer_groups<H: Host>(broker: &Broker<H>) -> bool {
     broker.coordinators.groups.settings().serves_consumer_groups
         && broker.image.load().feature_level(GROUP_VERSION) >= 1
 }
 
-/// The same of streams groups (KIP-1071).
+/// Returns true if streams groups (KIP-1071) are enabled both on this broker and in the cluster.
 pub(super) fn serves_streams_groups<H: Host>(broker: &Broker<H>) -> bool {
     streams::is_served(&broker.coordinators.groups.settings(), &broker.image.load())
 }

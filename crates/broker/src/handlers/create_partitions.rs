@@ -1,4 +1,4 @@
-//! CreatePartitions, versions 0 to 3 (KIP-195). The controller decides.
+//! CreatePartitions, versions 0 to 3 (KIP-195). The controller applies the changes.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
-//! CreateTopics, versions 2 to 7. The controller decides; the answer waits until the partitions are there.
+//! CreateTopics, versions 2 to 7. The controller creates the topics, and the response waits until their
+//! partitions exist.
 //!
-//! From version 5 on the answer carries the new topic's configs with their true sources
-//! (KIP-525): Java's Admin fails without.
+//! From version 5, the response includes the new topic's configs with their actual sources (KIP-525). The
+//! Java admin client fails without them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ pub(super) async fn handle<H: Host>(
     cx: AdminContext<H>,
     request: CreateTopicsRequest,
 ) -> CreateTopicsResponse {
-    let (validate_only, mut mutations) =
-        (request.validate_only, cx.account.mutations(cx.version >= 6, cx.host.mono()));
+    let validate_only = request.validate_only;
+    let mut mutations = cx.account.mutations(cx.version >= 6, cx.host.mono());
     let (topics, refused): (Vec<_>, _) =
         request.topics.iter().map(new_topic).partition(|topic| {
             validate_only || mutations.admit(partition_count(topic, &cx.image, &cx.layers))
@@ -42,7 +43,7 @@ pub(super) async fn handle<H: Host>(
     CreateTopicsResponse { throttle_time_ms, topics }
 }
 
-/// How many `topic` would bring.
+/// Returns the number of partitions that creating `topic` would add.
 pub(super) fn partition_count(topic: &NewTopic, image: &MetadataImage, layers: &ConfigLayers) -> u64 {
     let count = match (topic.assignments.len(), topic.partition_count) {
         _ if image.topic_by_name(&topic.name).is_some() => 0,
@@ -53,24 +54,25 @@ pub(super) fn partition_count(topic: &NewTopic, image: &MetadataImage, layers: &
     possible(count)
 }
 
-/// A number of new partitions that the controller will refuse costs nothing.
+/// Returns the number of new partitions to charge to the quota. A count that the controller will reject costs
+/// nothing.
 pub(super) fn possible(count: i64) -> u64 {
     u64::try_from(count).ok().filter(|count| *count <= RECORDS_PER_BATCH_MAX as u64).unwrap_or(0)
 }
 
-/// Creates topics that somebody only asked for, and who asks again. Why one is not there then, the log says.
-/// Gives the number of new partitions.
+/// Auto-creates topics that a client has referred to, and returns the number of new partitions. The client
+/// retries its request, so failures are only logged.
 pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<NewTopic>) -> u64 {
     let mut created_count = 0;
     for (topic, result) in create(&broker.controller, CreateTopics { topics, validate_only: false }).await {
         created_count += result.as_ref().map_or(0, |topic| topic.partition_count.max(0) as u64);
-        // Somebody else may have been faster: that is as good.
+        // It is fine if another request created the topic first.
         if let Err(error) = result
             && error.code != ErrorCode::TopicAlreadyExists
             && broker.creation_complaints.refused(broker.host.mono())
         {
             let cause = error.message.as_deref().unwrap_or(error.code.name());
-            tracing::warn!(topic, cause, "cannot create a topic that a client asked for");
+            tracing::warn!(topic, cause, "cannot auto-create a topic that a client requested");
         }
     }
     created_count

@@ -1,8 +1,9 @@
-//! One file an API: what a request means and how it is answered.
+//! The request handlers, with one file per API.
 //!
-//! A handler is a function from its API's request to the response, or to the reason for which the connection ends;
-//! it owns nothing, and may wait. What is the same for all of them stands once, in [`answer`]. Produce and the fetches,
-//! the hot paths, have a form of their own, and ApiVersions, which answers versions that it cannot read.
+//! A handler is an async function that takes its API's request and returns the response, or the reason to
+//! close the connection. It owns no state. The steps that all handlers share are in [`run_handler`]. Produce
+//! and the fetch APIs have their own entry points because they are the hot paths. So does ApiVersions,
+//! because it must respond to versions that it cannot decode.
 
 pub(crate) mod context;
 
@@ -95,7 +96,7 @@ use context::{AdminContext, Context};
 pub(crate) use forwarding::FORWARDED;
 use klamm_host::Host;
 
-/// Starts a request that is a barrier: everything but Produce.
+/// Starts handling a barrier request, which is any request except Produce.
 pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
     if is_between_nodes(&frame)
         && cx.access.as_ref().is_none_or(|it| it.allows_on_cluster(Operation::ClusterAction))
@@ -113,7 +114,8 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
     }
 }
 
-/// A replica's Fetch shows in its body.
+/// Returns true for APIs that only nodes send. A replica's Fetch is not covered, because only its body
+/// identifies it.
 fn is_between_nodes(frame: &Frame) -> bool {
     match frame.api {
         ApiKey::AddPartitionsToTxn => frame.header.api_version >= 4,
@@ -122,10 +124,10 @@ fn is_between_nodes(frame: &Frame) -> bool {
     }
 }
 
-/// Each API with its handler: what is listed here is advertised and dispatched.
+/// Maps each API to its handler. Every API that is listed is both advertised and dispatched.
 macro_rules! serve {
     ($($api:ident => $handler:path $(, $form:ident)?;)*) => {
-        /// Every API that this node answers itself, if it is a controller, too.
+        /// Every API that a standalone node handles itself.
         pub(crate) const SERVED: &[ApiKey] = &[ApiKey::Produce, $(ApiKey::$api),*];
 
         fn dispatch<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
@@ -146,19 +148,20 @@ macro_rules! serve {
         let access = $cx.access.clone();
         answer($cx, access, $frame, $handler)
     }};
-    // Its response is built from state, across waits: see `limits::turns`.
-    (@start $cx:ident, $frame:ident, $handler:path, in_turn) => {{
+    // These responses are built from broker state across await points, so their concurrency is limited. See
+    // `request::limits`.
+    (@start $cx:ident, $frame:ident, $handler:path, limited) => {{
         let access = $cx.access.clone();
         answer($cx, access, $frame, |cx: Context<H>, request| async move {
-            let _turn = cx.take_turn().await;
+            let _permit = cx.take_turn().await;
             $handler(cx, request).await
         })
     }};
-    (@start $cx:ident, $frame:ident, $handler:path, own_form) => { $handler($cx, $frame) };
+    (@start $cx:ident, $frame:ident, $handler:path, raw) => { $handler($cx, $frame) };
 }
 
 serve! {
-    Fetch => fetch::handle, own_form;
+    Fetch => fetch::handle, raw;
     ListOffsets => list_offsets::handle;
     Metadata => metadata::handle;
     OffsetCommit => offset_commit::handle;
@@ -168,10 +171,10 @@ serve! {
     Heartbeat => heartbeat::handle;
     LeaveGroup => leave_group::handle;
     SyncGroup => sync_group::handle;
-    DescribeGroups => describe_groups::handle, in_turn;
-    ListGroups => list_groups::handle, in_turn;
+    DescribeGroups => describe_groups::handle, limited;
+    ListGroups => list_groups::handle, limited;
     SaslHandshake => sasl::handshake::<Context<H>>;
-    ApiVersions => api_versions::handle, own_form;
+    ApiVersions => api_versions::handle, raw;
     CreateTopics => create_topics::handle;
     DeleteTopics => delete_topics::handle;
     DeleteRecords => delete_records::handle;
@@ -208,19 +211,19 @@ serve! {
     DescribeQuorum => describe_quorum::handle;
     UpdateFeatures => update_features::alone;
     DescribeCluster => describe_cluster::handle;
-    DescribeProducers => describe_producers::handle, in_turn;
+    DescribeProducers => describe_producers::handle, limited;
     UnregisterBroker => unregister_broker::handle;
-    DescribeTransactions => describe_transactions::handle, in_turn;
-    ListTransactions => list_transactions::handle, in_turn;
+    DescribeTransactions => describe_transactions::handle, limited;
+    ListTransactions => list_transactions::handle, limited;
     ConsumerGroupHeartbeat => consumer_group_heartbeat::handle;
-    ConsumerGroupDescribe => consumer_group_describe::handle, in_turn;
+    ConsumerGroupDescribe => consumer_group_describe::handle, limited;
     GetTelemetrySubscriptions => telemetry::subscriptions;
     PushTelemetry => telemetry::push;
     ListConfigResources => list_config_resources::handle;
     DescribeTopicPartitions => describe_topic_partitions::handle;
     ShareGroupHeartbeat => share_groups::heartbeat;
-    ShareGroupDescribe => share_groups::describe, in_turn;
-    ShareFetch => share_fetch::handle, own_form;
+    ShareGroupDescribe => share_groups::describe, limited;
+    ShareFetch => share_fetch::handle, raw;
     ShareAcknowledge => share_acknowledge::handle;
     InitializeShareGroupState => share_group_state::initialize;
     ReadShareGroupState => share_group_state::read;
@@ -231,10 +234,10 @@ serve! {
     AlterShareGroupOffsets => share_groups::alter_offsets;
     DeleteShareGroupOffsets => share_groups::delete_offsets;
     StreamsGroupHeartbeat => streams_group_heartbeat::handle;
-    StreamsGroupDescribe => streams_group_describe::handle, in_turn;
+    StreamsGroupDescribe => streams_group_describe::handle, limited;
 }
 
-/// What a controller decides for clients, and answers to whom brokers forward it.
+/// The admin APIs that a controller handles for clients when brokers forward them.
 pub(crate) const ADMINISTERED: &[ApiKey] = &[
     ApiKey::CreateTopics,
     ApiKey::DeleteTopics,
@@ -255,7 +258,7 @@ pub(crate) const ADMINISTERED: &[ApiKey] = &[
     ApiKey::ExpireDelegationToken,
 ];
 
-/// Starts a request of one of them.
+/// Starts handling a request for one of the [`ADMIN_APIS`].
 pub(crate) fn administer<H: Host>(cx: AdminContext<H>, frame: Frame) -> Handled {
     let access = cx.access.clone();
     match frame.api {
@@ -280,7 +283,7 @@ pub(crate) fn administer<H: Host>(cx: AdminContext<H>, frame: Frame) -> Handled 
     }
 }
 
-/// Every API that is served, and so advertised.
+/// Returns every API that this broker serves, and therefore advertises.
 pub(crate) fn served<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
     static IN_A_CLUSTER: LazyLock<Vec<ApiKey>> = LazyLock::new(|| {
         let others = FORWARDED.iter().filter(|api| !SERVED.contains(api));
@@ -289,7 +292,7 @@ pub(crate) fn served<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
     if broker.controller.remote().is_none() { SERVED } else { &IN_A_CLUSTER }
 }
 
-/// What a handler gives back.
+/// The return type of a handler: a response, or a result with a reason to close the connection.
 pub(crate) trait Answer<R> {
     fn into_result(self) -> Result<R, CloseReason>;
 }
@@ -306,7 +309,7 @@ impl<R: Message> Answer<R> for Result<R, CloseReason> {
     }
 }
 
-/// Decodes a request, has its handler answer what its rights leave of it, and encodes that.
+/// Decodes a request, authorizes it, passes its authorized parts to `handler` and encodes the response.
 pub(crate) fn answer<C, R, F>(
     cx: impl Into<C>,
     access: Option<Access>,
@@ -339,15 +342,17 @@ where
     }
 }
 
-/// What most handlers have at once, so that all that a connection brought of such requests leaves in one piece; or
-/// else the rest of the work, for the connection to wait for.
+/// Polls `work` once. Returns its output if it is ready, and otherwise a future for the connection to await.
+///
+/// Most handlers are ready immediately, which lets a connection send the responses to pipelined requests in
+/// one write.
 fn begin<F: Future + Send + 'static>(work: F) -> Result<F::Output, impl Future<Output = F::Output>> {
     let mut work = Box::pin(work);
     match work.as_mut().poll(&mut task::Context::from_waker(Waker::noop())) {
         Poll::Ready(answer) => Ok(answer),
         Poll::Pending => Err(async move {
-            // Who flushes pauses first, so that others may append (`DirState::commit`). This is that pause: for the
-            // work it was over with the poll above, and the connection goes on in the same turn.
+            // A task yields before it flushes, so that other tasks can append first (`DirState::commit`). The
+            // poll above consumed that yield without letting any other task run, so it is repeated here.
             tokio::task::yield_now().await;
             work.await
         }),
@@ -363,24 +368,25 @@ mod tests {
     use klamm_host::sim;
 
     #[test]
-    fn a_pause_before_a_flush_lets_others_append() {
+    fn other_tasks_can_append_before_a_flush() {
         sim::run(1, |host| async move {
             let has_appended = Arc::new(AtomicBool::new(false));
-            let (other, seen) = (has_appended.clone(), has_appended);
+            let other = has_appended.clone();
+            let seen = has_appended;
             host.spawn("other", async move { other.store(true, Ordering::SeqCst) });
             let flush = async move {
                 tokio::task::yield_now().await;
                 seen.load(Ordering::SeqCst)
             };
             match begin(flush) {
-                Ok(_) => panic!("it pauses"),
-                Err(rest) => assert!(rest.await, "it went on before the other"),
+                Ok(_) => panic!("the future should be pending"),
+                Err(rest) => assert!(rest.await, "the future resumed before the other task ran"),
             }
         });
     }
 
     #[test]
-    fn what_is_there_at_once_waits_for_nothing() {
+    fn a_ready_future_completes_immediately() {
         assert_eq!(begin(async { 1 }).ok(), Some(1));
     }
 }
