@@ -1,6 +1,8 @@
-//! Moving from Apache Kafka and back on the same files: whoever starts finds everything and goes on.
+//! Tests migrating from Apache Kafka to Klamm and back on the same files. Whichever broker starts must find
+//! all the data and continue from it.
 //!
-//! Kafka itself runs here, on loopback. What is refused, and that a refusal changes nothing, is tested beside the code.
+//! Kafka itself runs here, on the loopback interface. The directories that Klamm refuses, and that a refusal
+//! changes nothing, are covered by tests next to the implementation.
 
 use klamm_e2e::broker;
 use klamm_e2e::clients::{self, TIMEOUT};
@@ -17,13 +19,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const TOPIC: &str = "events";
-/// A rebalance that waits for a member of before takes a session.
+/// A rebalance that waits for a previous member takes a session timeout.
 const GROUP_LIMIT: Duration = Duration::from_secs(90);
 const DUMP_LOG: &str = "org.apache.kafka.tools.DumpLogSegments";
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
-/// Values `<stem>0` to `<stem>N` into partition 0, all acknowledged.
+/// Produces `count` values, `<prefix>0` and onwards, to partition 0 and checks that all are acknowledged.
 fn produce(bootstrap: &str, stem: &str, count: usize) {
     let producer = clients::producer(bootstrap, &[]);
     send(&producer, stem, count);
@@ -41,7 +43,7 @@ fn send(producer: &rdkafka::producer::BaseProducer<clients::Deliveries>, stem: &
     assert!(refused.iter().all(|(_, delivery)| matches!(delivery, clients::Delivery::Acknowledged(..))));
 }
 
-/// A transaction of one producer.
+/// How a test transaction ends.
 enum End {
     Commit,
     Abort,
@@ -49,7 +51,7 @@ enum End {
 }
 
 fn transaction(bootstrap: &str, id: &str, stem: &str, count: usize, end: &End) {
-    // One that is left open stays so, however long the brokers take to start.
+    // The long timeout keeps an open transaction open, however long the brokers take to start.
     let settings = [("transactional.id", id), ("transaction.timeout.ms", "900000")];
     let producer = clients::producer(bootstrap, &settings);
     producer.init_transactions(TIMEOUT).expect("init transactions");
@@ -62,7 +64,7 @@ fn transaction(bootstrap: &str, id: &str, stem: &str, count: usize, end: &End) {
     }
 }
 
-/// The values of partition 0, read with one isolation level.
+/// Reads the values of partition 0 at the given isolation level.
 fn values(bootstrap: &str, isolation: &str) -> Vec<String> {
     let consumer = clients::consumer(bootstrap, &[("isolation.level", isolation)]);
     clients::assign(&consumer, TOPIC, 0, Offset::Beginning);
@@ -73,7 +75,7 @@ fn values(bootstrap: &str, isolation: &str) -> Vec<String> {
     values
 }
 
-/// Writes to many partitions at a time until there is a commit journal, which Kafka must not mind.
+/// Writes to many partitions at once until Klamm creates a commit journal, which Kafka must tolerate.
 fn commit_until(bootstrap: &str, journal: &Path) {
     clients::create_topic(bootstrap, "many", 16, &[]);
     let producer = clients::producer(bootstrap, &[]);
@@ -104,16 +106,17 @@ fn committed(bootstrap: &str) -> Offset {
     found.elements()[0].offset()
 }
 
-/// Reads on in a group, as a member, and commits.
+/// Joins the group, reads `count` records from its committed offset, and commits.
 fn read_in_group(bootstrap: &str, count: usize) -> Vec<String> {
     let settings =
         [("group.id", "readers"), ("auto.offset.reset", "earliest"), ("enable.auto.commit", "false")];
     let consumer = clients::consumer(bootstrap, &settings);
     consumer.subscribe(&[TOPIC]).expect("subscribe");
     let deadline = Instant::now() + GROUP_LIMIT;
-    let (mut values, mut next) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut next = 0;
     while values.len() < count {
-        assert!(Instant::now() < deadline, "{} of {count} read in the group", values.len());
+        assert!(Instant::now() < deadline, "the group read only {} of {count} records", values.len());
         if let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) {
             next = message.offset() + 1;
             values.push(String::from_utf8_lossy(message.payload().unwrap_or_default()).into_owned());
@@ -123,7 +126,8 @@ fn read_in_group(bootstrap: &str, count: usize) -> Vec<String> {
     values
 }
 
-/// What a broker answers to Fetch and ListOffsets, whatever differs by a restart left out.
+/// Returns a broker's raw responses to a set of Fetch and ListOffsets requests, without the fields that a
+/// restart changes.
 fn answers(bootstrap: &str) -> BTreeMap<String, Vec<u8>> {
     let ask = |api_key, version, body: &Bytes| {
         let address = bootstrap.parse().expect("an address");
@@ -136,18 +140,18 @@ fn answers(bootstrap: &str) -> BTreeMap<String, Vec<u8>> {
     for isolation in [READ_UNCOMMITTED, READ_COMMITTED] {
         for offset in [0, 50, 103, 108, 112, 116, 120] {
             let mut body = Bytes::default();
-            body.i32(-1).i32(0).i32(0).i32(1 << 20).i8(isolation).i32(0).i32(-1); // no session
+            body.i32(-1).i32(0).i32(0).i32(1 << 20).i8(isolation).i32(0).i32(-1); // no fetch session
             body.i32(1).string(TOPIC).i32(1).i32(0).i32(-1).i64(offset).i64(-1).i32(1 << 20);
-            body.i32(0).string(""); // nothing forgotten, no rack
+            body.i32(0).string(""); // no forgotten topics, no rack
             answers.insert(format!("Fetch isolation {isolation} offset {offset}"), ask(1, 11, &body));
         }
-        // -1 is the latest, -2 the earliest offset; 1 is a timestamp before all others.
+        // -1 requests the latest offset and -2 the earliest. 1 is a timestamp before all records.
         for timestamp in [-1, -2, 1] {
             let mut body = Bytes::default();
             body.i32(-1).i8(isolation).i32(1).string(TOPIC).i32(1).i32(0).i32(-1).i64(timestamp);
             let mut answer = ask(2, 5, &body);
             if timestamp == -1 {
-                // The leader epoch rises with each start.
+                // Drop the leader epoch, which increases with each start.
                 answer.truncate(answer.len() - 4);
             }
             answers.insert(format!("ListOffsets isolation {isolation} timestamp {timestamp}"), answer);
@@ -157,10 +161,13 @@ fn answers(bootstrap: &str) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn assert_same_answers(kafka: &BTreeMap<String, Vec<u8>>, klamm: &BTreeMap<String, Vec<u8>>) {
-    // The isolation levels must differ, or the comparison would say nothing about transactions.
+    // The responses must differ between isolation levels, or the comparison would not test transactions.
     assert_ne!(kafka["Fetch isolation 0 offset 103"], kafka["Fetch isolation 1 offset 103"]);
     for (request, answer) in kafka {
-        assert_eq!(answer, &klamm[request], "{request}: Kafka left, Klamm right");
+        assert_eq!(
+            answer, &klamm[request],
+            "{request}: Kafka's response is on the left, Klamm's on the right"
+        );
     }
 }
 
@@ -175,7 +182,7 @@ fn files(folder: &Path, is_wanted: &dyn Fn(&str) -> bool) -> Vec<PathBuf> {
     found
 }
 
-/// The batches of the internal topics.
+/// Returns the contents of the internal topics' segment files.
 fn internal(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let is_wanted = |path: &str| {
         path.ends_with(".log")
@@ -186,14 +193,15 @@ fn internal(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found.into_iter().map(|path| (path.clone(), std::fs::read(path).expect("read"))).collect()
 }
 
-/// What Kafka left in internal topics stays byte for byte; groups may have written behind it.
+/// Asserts that the bytes that Kafka wrote to the internal topics are unchanged. Groups may have appended
+/// more.
 fn assert_grown(kept: &BTreeMap<PathBuf, Vec<u8>>, now: &BTreeMap<PathBuf, Vec<u8>>) {
     for (path, bytes) in kept {
         assert!(now[path].starts_with(bytes), "{} was changed", path.display());
     }
 }
 
-/// Kafka's dump tool finds no fault in anything that a clean stop left.
+/// Asserts that Kafka's dump tool finds no errors in the files that a clean shutdown left.
 fn assert_dump_is_faultless(tools: &Tools, folder: &Path) {
     let wanted = |path: &str| {
         [".log", ".index", ".timeindex", ".txnindex", ".snapshot"].iter().any(|suffix| path.ends_with(suffix))
@@ -212,21 +220,22 @@ fn assert_dump_is_faultless(tools: &Tools, folder: &Path) {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn kafka_then_klamm_then_kafka_on_one_directory() {
-    there_and_back("kafka_then_klamm_then_kafka_on_one_directory", KAFKA_VERSION);
+fn a_kafka_directory_migrates_to_klamm_and_back() {
+    there_and_back("a_kafka_directory_migrates_to_klamm_and_back", KAFKA_VERSION);
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn kafka_4_3_then_klamm_then_kafka_on_one_directory() {
-    there_and_back("kafka_4_3_then_klamm_then_kafka_on_one_directory", KAFKA_VERSION_BEFORE);
+fn a_kafka_4_3_directory_migrates_to_klamm_and_back() {
+    there_and_back("a_kafka_4_3_directory_migrates_to_klamm_and_back", KAFKA_VERSION_BEFORE);
 }
 
-/// A static quorum: Kafka stopped, Klamm, Kafka again, killed, Klamm again.
+/// With a static quorum: runs Kafka and stops it, runs Klamm, runs Kafka again and kills it, and runs Klamm
+/// again.
 fn there_and_back(name: &str, version: &str) {
     let Some(tools) = Tools::need_version(name, version) else { return };
     if broker::outside().is_some() {
-        return skip::note(name, "the broker's directory is not ours");
+        return skip::note(name, "cannot access the directory of an external broker");
     }
     let folder = broker::folder();
     let data = folder.path().join("data");
@@ -256,14 +265,14 @@ fn there_and_back(name: &str, version: &str) {
     let klamm = node.klamm().start();
     assert_same_answers(&of_kafka, &answers(&bootstrap));
     assert_eq!(values(&bootstrap, "read_committed"), stable);
-    // Groups go on where they were, and what they commit here counts there.
+    // Groups resume from their committed offsets, and Kafka later sees the offsets that they commit on Klamm.
     assert_eq!(committed(&bootstrap), Offset::Offset(42));
     assert_eq!(read_in_group(&bootstrap, 10), numbered("plain", 20)[10..]);
     let consumer = clients::consumer(&bootstrap, &[("group.id", "moved")]);
     consumer.commit(&offsets_of(0, Offset::Offset(43)), CommitMode::Sync).expect("commit");
     drop(consumer);
     produce(&bootstrap, "klamm", 50); // 122..172
-    // The producer comes back: what it left open is aborted, and all behind it becomes visible.
+    // The producer returns. Its open transaction is aborted, and the records after it become visible.
     transaction(&bootstrap, "c", "here", 2, &End::Commit);
     let stable = [stable, numbered("behind", 3), numbered("klamm", 50), numbered("here", 2)].concat();
     assert_eq!(values(&bootstrap, "read_committed"), stable);
@@ -281,7 +290,7 @@ fn there_and_back(name: &str, version: &str) {
     assert_eq!(values(&bootstrap, "read_uncommitted"), all);
     assert_eq!(committed(&bootstrap), Offset::Offset(43));
     assert_eq!(read_in_group(&bootstrap, 10), numbered("plain", 30)[20..]);
-    // And so does the one that left something open at Klamm.
+    // The producer that left a transaction open on Klamm also returns.
     assert_eq!(values(&bootstrap, "read_committed"), stable);
     transaction(&bootstrap, "d", "again", 2, &End::Commit);
     transaction(&bootstrap, "c", "too", 2, &End::Commit);
@@ -305,22 +314,23 @@ fn there_and_back(name: &str, version: &str) {
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn klamm_begins_a_formatted_directory_and_kafka_goes_on() {
-    begun_here("klamm_begins_a_formatted_directory_and_kafka_goes_on", KAFKA_VERSION);
+fn kafka_continues_a_formatted_directory_that_klamm_used_first() {
+    begun_here("kafka_continues_a_formatted_directory_that_klamm_used_first", KAFKA_VERSION);
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn klamm_begins_a_directory_formatted_by_kafka_4_3_and_kafka_goes_on() {
-    begun_here("klamm_begins_a_directory_formatted_by_kafka_4_3_and_kafka_goes_on", KAFKA_VERSION_BEFORE);
+fn kafka_4_3_continues_a_formatted_directory_that_klamm_used_first() {
+    begun_here("kafka_4_3_continues_a_formatted_directory_that_klamm_used_first", KAFKA_VERSION_BEFORE);
 }
 
-/// A quorum of `format --standalone`, several directories, another node id: formatted and never started, Klamm,
-/// killed, Kafka, killed, Klamm, Kafka.
+/// With a `format --standalone` quorum, several directories and a non-default node ID: Kafka formats the
+/// directories without starting. Then Klamm runs and is killed, Kafka runs and is killed, Klamm runs again,
+/// and Kafka runs again.
 fn begun_here(name: &str, version: &str) {
     let Some(tools) = Tools::need_version(name, version) else { return };
     if broker::outside().is_some() {
-        return skip::note(name, "the broker's directory is not ours");
+        return skip::note(name, "cannot access the directory of an external broker");
     }
     let folder = broker::folder();
     let at = |name: &str| folder.path().join(name).to_str().expect("UTF-8").to_owned();
@@ -349,7 +359,7 @@ fn begun_here(name: &str, version: &str) {
     produce(&bootstrap, "second", 50);
     assert!(klamm.stop_gracefully().success());
     assert_dump_is_faultless(&tools, folder.path());
-    assert_eq!(["one", "two", "metadata"].map(properties), formatted, "identities stay");
+    assert_eq!(["one", "two", "metadata"].map(properties), formatted, "meta.properties should be unchanged");
 
     let kafka = node.start_kafka();
     assert_eq!(values(&bootstrap, "read_committed"), [expected, numbered("second", 50)].concat());

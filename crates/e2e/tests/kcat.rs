@@ -1,4 +1,5 @@
-//! Debian's kcat (librdkafka 2.0) against the broker: first the quick start's own commands, then what people type.
+//! Runs Debian's kcat (librdkafka 2.0) against the broker, with the quick start's commands and other common
+//! ones.
 
 use klamm_e2e::broker::Broker;
 use klamm_e2e::clients::unique_topic;
@@ -22,11 +23,12 @@ fn the_quick_start_works_as_written() {
     let topic = unique_topic("hello");
     let outputs: Vec<String> = commands_of("docs/quick-start.md", "kcat")
         .iter()
-        // Only the port (and the topic, where the broker is shared) differ from what the page says.
+        // Only the port and the topic name differ from the page. The topic is unique because the broker may
+        // be shared.
         .map(|command| command.replace("127.0.0.1:9092", &broker.bootstrap()).replace("hello", &topic))
         .map(|command| shell(&command, b""))
         .collect();
-    let [listing, _, records] = &outputs[..] else { panic!("the page has other commands: {outputs:?}") };
+    let [listing, _, records] = &outputs[..] else { panic!("the page has unexpected commands: {outputs:?}") };
     assert!(listing.contains(" brokers:\n") && listing.contains(&broker.bootstrap()), "{listing}");
     let mut lines: Vec<&str> = records.lines().collect();
     lines.sort_unstable();
@@ -35,10 +37,11 @@ fn the_quick_start_works_as_written() {
 
 #[test]
 #[ignore = "interop: needs kcat"]
-fn keys_headers_and_formats() {
-    let Some(_) = skip::need("keys_headers_and_formats", "kcat") else { return };
+fn keys_and_headers_round_trip_with_every_codec() {
+    let Some(_) = skip::need("keys_and_headers_round_trip_with_every_codec", "kcat") else { return };
     let broker = Broker::start();
-    let (kcat, topic) = (format!("kcat -b {}", broker.bootstrap()), unique_topic("kcat"));
+    let kcat = format!("kcat -b {}", broker.bootstrap());
+    let topic = unique_topic("kcat");
     for codec in ["none", "gzip", "snappy", "lz4", "zstd"] {
         shell(&format!("{kcat} -t {topic} -p 0 -P -z {codec} -K: -H codec={codec}"), b"a:1\nb:2\n");
     }

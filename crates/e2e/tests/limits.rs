@@ -1,6 +1,6 @@
-//! One user cannot take the broker down, whatever well-formed requests they send.
+//! Tests that one user cannot take the broker down with any well-formed requests.
 //!
-//! `KLAMM_LIMITS_SEEDS=N` runs the property test with N seeds in place of one.
+//! `KLAMM_LIMITS_SEEDS=N` runs the property test with N seeds instead of one.
 
 mod defaults;
 mod generator;
@@ -28,15 +28,16 @@ use self::generator::{KNOWN, Shape};
 use crate::desk::{AUTHORIZER, PLAIN};
 use crate::rights::request;
 
-/// The value of the budgets for requests and for one response.
+/// The memory budget for requests, and also the budget for one response.
 const BUDGET_BYTES: usize = 4 << 20;
-/// The broker's peak may exceed its memory at the start by so many budgets: two for requests, four for responses, three for
-/// the 256 KiB that each of 50 connections holds uncounted, and three for created state and what the allocator keeps.
+/// How far the broker's peak memory may exceed its initial memory, in budgets: two for requests, four for
+/// responses, three for the untracked 256 KiB of each of 50 connections, and three for created state and
+/// memory that the allocator retains.
 const PEAK_BUDGETS_MAX: u64 = 12;
-/// The address space that the broker may still take, as in a container.
+/// How much more address space the broker may use after startup, as in a container.
 const SPARE_BYTES: u64 = 1 << 30;
 
-/// A broker under a memory cap. `ann` and `cy` are super users, and `bob` has no rights.
+/// A broker with a memory cap. `ann` and `cy` are super users, and `bob` has no permissions.
 struct Capped {
     broker: Broker,
     start_bytes: u64,
@@ -69,32 +70,32 @@ impl Capped {
             let find = request! { find_coordinator::FindCoordinatorRequest {
                 key_type = key_type, coordinator_keys = vec![KNOWN.into()]
             }};
-            ask(&mut this.connect("ann"), &find, 6).expect("answered");
+            ask(&mut this.connect("ann"), &find, 6).expect("a response");
         }
-        let pid = this.broker.process_id().expect("our own broker");
-        let cap = Some(broker::address_space_bytes(pid).expect("it runs") + SPARE_BYTES);
+        let pid = this.broker.process_id().expect("the broker is a child process");
+        let cap = Some(broker::address_space_bytes(pid).expect("the broker is running") + SPARE_BYTES);
         prlimit(Pid::from_raw(pid as i32), Resource::As, Rlimit { current: cap, maximum: cap })
             .expect("set the cap");
-        this.start_bytes = broker::resident_bytes(pid).expect("it runs");
+        this.start_bytes = broker::resident_bytes(pid).expect("the broker is running");
         this
     }
 
     fn connect(&self, user: &str) -> TcpStream {
-        raw::log_in(self.broker.address(), user, "pw").expect("a user")
+        raw::log_in(self.broker.address(), user, "pw").expect("authenticate")
     }
 
-    /// Creates a topic unless it exists.
+    /// Creates a topic unless it exists, and returns its ID.
     fn provide(&self, name: &'static str, partition_count: i32) -> Uuid {
         let mut stream = self.connect("ann");
         let create = request! { create_topics::CreateTopicsRequest {
             topics [name = name.into(), num_partitions = partition_count, replication_factor = 1]
         }};
-        ask(&mut stream, &create, 7).expect("answered");
+        ask(&mut stream, &create, 7).expect("a response");
         let look = request! { metadata::MetadataRequest { topics [name = Some(name.into())] }};
-        ask(&mut stream, &look, 12).expect("answered").topics[0].topic_id
+        ask(&mut stream, &look, 12).expect("a response").topics[0].topic_id
     }
 
-    /// How far its peak is above its start, in budgets.
+    /// Returns how far the peak memory is above the initial memory, in budgets.
     fn peak_budgets(&self) -> f64 {
         let peak_bytes =
             self.broker.process_id().and_then(broker::resident_bytes_peak).expect("the broker is up");
@@ -138,10 +139,11 @@ impl Capped {
         println!("the peak was {:.1} budgets above the start", self.peak_budgets());
     }
 
-    /// Returns for each request within the limit whether it was answered.
+    /// Sends a generated request in every version of `R`. For each request within the limit, returns whether
+    /// it got a response.
     fn try_all_versions<R: Request>(&self, random: &mut Random, served: &[i16]) -> Vec<bool> {
         let mut answered = Vec::new();
-        // These are answered before and during a login, or would end this one.
+        // The SASL APIs are valid only during authentication, and would end this session.
         let is_login = [ApiKey::SaslHandshake, ApiKey::SaslAuthenticate].contains(&R::API_KEY);
         if is_login || !served.contains(&R::API_KEY.code()) {
             return answered;
@@ -159,7 +161,7 @@ impl Capped {
                 answered.extend(is_within.then_some(answer != Answer::Closed));
                 match answer {
                     Answer::Frame(_) => {
-                        assert!(is_within, "{what}: answered although it is beyond the limit")
+                        assert!(is_within, "{what}: got a response although the request exceeds the limit")
                     }
                     Answer::Closed => {}
                     Answer::Silence => panic!("{what}: no response"),
@@ -182,26 +184,26 @@ fn no_request_of_any_api_or_version_takes_more_than_its_budget() {
         println!("seed {seed}");
         let capped = Capped::start();
         let versions = ask(&mut capped.connect("ann"), &api_versions::ApiVersionsRequest::default(), 0);
-        let served = Vec::from_iter(versions.expect("answered").api_keys.iter().map(|api| api.api_key));
-        let mut random = Random::of(seed);
+        let served = Vec::from_iter(versions.expect("a response").api_keys.iter().map(|api| api.api_key));
+        let mut rng = Random::of(seed);
         capped.beside_an_ordinary_client(|| {
-            let mut answered = Vec::new();
+            let mut responded = Vec::new();
             macro_rules! try_all {
                 ($(($api:ident, $module:ident, $request:ident, $response:ident))*) => {
-                    $(answered.extend(capped.try_all_versions::<messages::$module::$request>(&mut random, &served));)*
+                    $(responded.extend(capped.try_all_versions::<messages::$module::$request>(&mut rng, &served));)*
                 };
             }
             klamm_protocol::for_each_api!(try_all);
-            // Some are malformed in a way that closes the connection, such as a negative cursor.
-            let answered_count = answered.iter().filter(|is_answered| **is_answered).count();
-            println!("{answered_count} of {} requests within the limit were answered", answered.len());
-            assert!(answered_count * 10 > answered.len() * 9);
+            // Some requests are invalid in a way that closes the connection, such as a negative cursor.
+let response_count = responded.iter().filter(|got_response| **got_response).count();
+println!("{response_count} of {} requests within the limit got a response", responded.len());
+assert!(response_count * 10 > responded.len() * 9);
         });
     }
 }
 
 #[test]
-fn a_compressed_batch_leaves_no_buffers_with_its_connection() {
+fn connections_do_not_retain_decompression_buffers() {
     let capped = Capped::start();
     let mut builder = BatchBuilder::new().codec(Codec::Gzip);
     builder.push(0, None, Some(&vec![0; 500_000]), &[]);
@@ -211,16 +213,16 @@ fn a_compressed_batch_leaves_no_buffers_with_its_connection() {
     let mut streams = Vec::from_iter((0..150).map(|_| capped.connect("ann")));
     for stream in &mut streams {
         assert_eq!(
-            ask(stream, &request, 9).expect("answered").responses[0].partition_responses[0].error_code,
+            ask(stream, &request, 9).expect("a response").responses[0].partition_responses[0].error_code,
             0
         );
     }
     assert!(capped.peak_budgets() < 3.0, "{} budgets", capped.peak_budgets());
 }
 
-/// Each response has about a megabyte, and the sockets take a few of them.
+/// Each response is about a megabyte, and the socket buffers hold only a few of them.
 #[test]
-fn responses_that_nobody_reads_stay_within_the_budget() {
+fn unread_responses_stay_within_the_budget() {
     let capped = Capped::start();
     let names = (0..30).map(|index| format!("{index:032000}").into());
     let request = delete_groups::DeleteGroupsRequest { groups_names: names.collect() };
@@ -238,7 +240,7 @@ fn responses_that_nobody_reads_stay_within_the_budget() {
         });
         assert!(
             ask(&mut capped.connect("ann"), &request, 2).is_some(),
-            "another user's large request is served"
+            "another user's large request should be served"
         );
         assert!(capped.peak_budgets() <= PEAK_BUDGETS_MAX as f64, "{} budgets", capped.peak_budgets());
     });

@@ -1,4 +1,5 @@
-//! A node of ours follows the controllers of a running Kafka cluster, without a vote and without a part in it.
+//! Tests a Klamm observer that follows the controllers of a running Kafka cluster, without voting or
+//! registering as a broker.
 
 use klamm_broker::{Observed, observe};
 use klamm_e2e::java::Tools;
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 const OBSERVER: i32 = 7;
 const TOPICS: usize = 30;
 const LIMIT: Duration = Duration::from_secs(60);
-/// So small that snapshots come while the test runs.
+/// Small enough that snapshots are taken during the test.
 const SNAPSHOT_BYTES: u64 = 8_000;
 
 fn follow(runtime: &Runtime, cluster: &KafkaCluster<'_>, folder: &Path) -> watch::Receiver<Observed> {
@@ -32,12 +33,12 @@ fn follow(runtime: &Runtime, cluster: &KafkaCluster<'_>, folder: &Path) -> watch
         fetch_snapshot_bytes_max: 1_000,
     };
     let dir = folder.join("__cluster_metadata-0");
-    runtime.block_on(observe(settings, dir, SNAPSHOT_BYTES)).expect("opens its log")
+    runtime.block_on(observe(settings, dir, SNAPSHOT_BYTES)).expect("open the observer's log")
 }
 
 type Partitions = Vec<(i32, i32, Vec<i32>)>;
 
-/// Leader and replicas of every partition, as clients of Kafka see them.
+/// Returns the leader and replicas of every partition, as Kafka's clients see them.
 fn seen_by_clients(cluster: &KafkaCluster<'_>) -> BTreeMap<String, Partitions> {
     let consumer = clients::consumer(&cluster.bootstrap(), &[]);
     let metadata = consumer.fetch_metadata(None, LIMIT).expect("metadata");
@@ -70,7 +71,7 @@ fn agree(cluster: &KafkaCluster<'_>, observed: &watch::Receiver<Observed>, what:
     });
     assert!(
         agreed.is_some(),
-        "{what}: {:?}\nhere:  {:?}\nKafka: {:?}",
+        "{what}: {:?}\nobserver: {:?}\nKafka:    {:?}",
         observed.borrow().trouble,
         seen_here(&observed.borrow()),
         seen_by_clients(cluster)
@@ -79,8 +80,10 @@ fn agree(cluster: &KafkaCluster<'_>, observed: &watch::Receiver<Observed>, what:
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn an_observer_has_the_metadata_of_kafkas_controllers() {
-    let Some(tools) = Tools::need("an_observer_has_the_metadata_of_kafkas_controllers") else { return };
+fn an_observer_replicates_the_metadata_of_kafkas_controllers() {
+    let Some(tools) = Tools::need("an_observer_replicates_the_metadata_of_kafkas_controllers") else {
+        return;
+    };
     let folder = broker::folder();
     let more = format!("metadata.log.max.record.bytes.between.snapshots={SNAPSHOT_BYTES}");
     let mut cluster = KafkaCluster::start(&tools, folder.path(), &more);
@@ -96,26 +99,28 @@ fn an_observer_has_the_metadata_of_kafkas_controllers() {
     let described = tools.run("org.apache.kafka.tools.MetadataQuorumCommand", &arguments, b"").success();
     let lines = described.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let own = lines.into_iter().find(|fields| fields.first() == Some(&OBSERVER.to_string().as_str()));
-    let own = own.unwrap_or_else(|| panic!("Kafka does not list it:\n{described}"));
+    let own = own.unwrap_or_else(|| panic!("Kafka does not list the observer:\n{described}"));
     assert!(own.contains(&"Observer") && own[3].parse::<i64>().expect("a lag") <= 1, "{described}");
 
-    // Who leads dies; who comes next is found.
-    let leader = observed.borrow().leader.expect("somebody leads").0;
+    // When the leader is killed, the observer finds the new one.
+    let leader = observed.borrow().leader.expect("the quorum has a leader").0;
     cluster.kill_9(usize::try_from(leader).expect("an id"));
     clients::create_topic(&cluster.bootstrap(), "after-a-death", 1, &[]);
-    agree(&cluster, &observed, "after its leader died");
+    agree(&cluster, &observed, "after the leader was killed");
     assert_ne!(observed.borrow().leader, Some(NodeId(leader)));
     cluster.restart(usize::try_from(leader).expect("an id"));
     assert_eq!(observed.borrow().image.brokers().len(), NODES);
 
-    // Who comes later begins with a snapshot, and so does who comes back.
+    // An observer that starts later begins from a snapshot, and so does one that restarts.
     let second = follow(&runtime, &cluster, &folder.path().join("second"));
     agree(&cluster, &second, "from a snapshot");
-    let snapshots = std::fs::read_dir(folder.path().join("second/__cluster_metadata-0")).expect("its log");
+    let snapshots = std::fs::read_dir(folder.path().join("second/__cluster_metadata-0"))
+        .expect("list the observer's log directory");
     let names = snapshots.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     assert!(names.into_iter().any(|name| name.ends_with(".checkpoint")));
-    // As a kill would end it: nothing is closed, and nobody else writes there any more.
+    // Dropping the runtime acts like a kill: nothing is closed cleanly, and nothing writes to the directory
+    // afterwards.
     drop(first);
     let again = follow(&runtime, &cluster, &folder.path().join("first"));
-    agree(&cluster, &again, "after its own death");
+    agree(&cluster, &again, "after the observer restarted");
 }

@@ -1,8 +1,8 @@
-//! What `cargo xtask package` writes, installed as its users install it, and the main job done with it: start, a
-//! record in and out, stop.
+//! Installs each package from `cargo xtask package` as a user would, then starts the broker, produces and
+//! consumes a record, and stops it.
 //!
-//! The binary is that of the other tests, which is not static: what only a release build shows (that it runs without
-//! any library) is not tried here.
+//! The packages contain the same binary as the other tests use, which is not statically linked. These tests
+//! therefore do not check that a release build runs without shared libraries.
 
 use klamm_e2e::process::{Lines, run};
 use klamm_e2e::wait::DEADLINE;
@@ -21,13 +21,13 @@ use std::time::{Duration, Instant};
 
 /// Packaging may have to build xtask first.
 const LIMIT: Duration = Duration::from_secs(600);
-/// What every file is dated with.
+/// The modification time of every packaged file.
 const EPOCH: i64 = 1_000_000_000;
 
-/// One test, because packaging a debug build takes longer than all that follows.
+/// This is a single test because packaging a debug build takes longer than all the checks.
 #[test]
 #[ignore = "interop: needs ar, tar and git"]
-fn every_package_has_a_broker_that_works() {
+fn every_package_contains_a_working_broker() {
     let folder = broker::folder();
     let packages = folder.path().join("packages");
     let mut xtask = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -58,13 +58,14 @@ fn archive(package: &Path, folder: &Path) {
     let broker = Broker::start(command);
     broker.takes_and_gives_a_record();
     broker.stop();
-    assert!(unpacked.join("klamm-data/meta.properties").exists(), "its data is beside it");
+    assert!(unpacked.join("klamm-data/meta.properties").exists(), "the data should be next to the binary");
 }
 
 fn debian_package(package: &Path, folder: &Path) {
     run(Command::new("ar").arg("x").arg(package).current_dir(folder), b"", LIMIT).success();
     assert_eq!(fs::read_to_string(folder.join("debian-binary")).expect("a version"), "2.0\n");
-    let (control, data) = (new_folder(folder, "control"), new_folder(folder, "data"));
+    let control = new_folder(folder, "control");
+    let data = new_folder(folder, "data");
     unpack(&folder.join("control.tar.gz"), &control);
     unpack(&folder.join("data.tar.gz"), &data);
     for script in ["postinst", "prerm", "postrm"] {
@@ -81,9 +82,9 @@ fn debian_package(package: &Path, folder: &Path) {
     );
     change(&properties, &[("log.dirs=/var/lib/klamm", &format!("log.dirs={records}"))]);
 
-    // As systemd starts it, but for the folder that everything lies in.
+    // Start the broker as systemd would, but with paths under the unpacked directory.
     let unit = fs::read_to_string(data.join("usr/lib/systemd/system/klamm.service")).expect("a unit");
-    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("what to start");
+    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("an ExecStart line");
     let mut command = within(&data, &line.split(' ').collect::<Vec<_>>());
     let socket = folder.join("notify");
     let systemd = UnixDatagram::bind(&socket).expect("a socket");
@@ -107,7 +108,7 @@ fn container_image(package: &Path, folder: &Path) {
         let text = fs::read(folder.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
         serde_json::from_slice(&text).expect("JSON")
     };
-    // The blob that a descriptor leads to, as long as it says, with the digest that it says.
+    // Returns the path of the blob that a descriptor refers to, after checking its size and digest.
     let blob = |descriptor: &Value| {
         let (algorithm, digest) =
             descriptor["digest"].as_str().and_then(|d| d.split_once(':')).expect("a digest");
@@ -119,7 +120,8 @@ fn container_image(package: &Path, folder: &Path) {
     };
     assert_eq!(read("oci-layout")["imageLayoutVersion"], "1.0.0");
     let manifest = read(&blob(&read("index.json")["manifests"][0]));
-    let (config_path, layer_path) = (blob(&manifest["config"]), blob(&manifest["layers"][0]));
+    let config_path = blob(&manifest["config"]);
+    let layer_path = blob(&manifest["layers"][0]);
     let docker = &read("manifest.json")[0];
     assert_eq!(
         (&docker["Config"], &docker["Layers"][0]),
@@ -142,7 +144,7 @@ fn container_image(package: &Path, folder: &Path) {
     let mut command = within(&files, &line);
     let variables = config["Env"].as_array().expect("an environment").iter().filter_map(Value::as_str);
     command.envs(variables.filter_map(|variable| variable.split_once('=')));
-    // What a user gives wins over what the image has.
+    // Variables that the user sets override those of the image.
     command.env("KAFKA_LISTENERS", "PLAINTEXT://127.0.0.1:0");
     command.env("KAFKA_ADVERTISED_LISTENERS", "PLAINTEXT://localhost:0");
     command
@@ -154,7 +156,7 @@ fn container_image(package: &Path, folder: &Path) {
     broker.stop();
 }
 
-/// The command of a package whose root is `folder`.
+/// Builds a package's command line, with absolute paths resolved under `folder`.
 fn within(folder: &Path, line: &[&str]) -> Command {
     let inside = |word: &str| match word.strip_prefix('/') {
         Some(path) => folder.join(path).into_os_string(),
@@ -167,20 +169,20 @@ fn within(folder: &Path, line: &[&str]) -> Command {
 
 fn new_folder(above: &Path, name: &str) -> PathBuf {
     let folder = above.join(name);
-    fs::create_dir(&folder).expect("make a folder");
+    fs::create_dir(&folder).expect("create a directory");
     folder
 }
 
-/// The one entry of `folder` that ends so.
+/// Returns the only entry of `folder` whose name ends with `suffix`.
 fn ending(folder: &Path, end: &str) -> PathBuf {
     let entries = fs::read_dir(folder).expect("list").map(|entry| entry.expect("an entry").path());
     let found: Vec<_> = entries.filter(|path| path.to_string_lossy().ends_with(end)).collect();
-    let [one] = &found[..] else { panic!("not one {end} in {}: {found:?}", folder.display()) };
+    let [one] = &found[..] else { panic!("expected exactly one {end} in {}: {found:?}", folder.display()) };
     one.clone()
 }
 
 fn unpack(archive: &Path, folder: &Path) {
-    // Owners are the business of whoever installs as root.
+    // File ownership matters only for an installation by root.
     let mut tar = Command::new("tar");
     tar.args(["--extract", "--no-same-owner", "--file"]).arg(archive).arg("--directory").arg(folder);
     run(&mut tar, b"", LIMIT).success();
@@ -201,7 +203,7 @@ fn change(file: &Path, lines: &[(&str, &str)]) {
     fs::write(file, text).expect("write the configuration");
 }
 
-/// A broker of a package. Dropped, it is killed.
+/// A broker started from a package. Dropping it kills the process.
 struct Broker {
     child: Child,
     address: SocketAddr,
@@ -227,7 +229,7 @@ impl Broker {
         let Some(address) = address else {
             child.kill().ok();
             child.wait().ok();
-            panic!("{command:?} does not serve:\n{}\n{}", stdout.text(), stderr.text());
+            panic!("{command:?} did not start serving:\n{}\n{}", stdout.text(), stderr.text());
         };
         Self { child, address, stderr }
     }
@@ -245,11 +247,12 @@ impl Broker {
     }
 
     fn stop(mut self) {
-        let id = Pid::from_raw(i32::try_from(self.child.id()).expect("a process id")).expect("not 0");
+        let id = Pid::from_raw(i32::try_from(self.child.id()).expect("a process id"))
+            .expect("a process id is not 0");
         kill_process(id, Signal::TERM).expect("signal the broker");
-        let status = klamm_e2e::wait::until("the broker's end", || self.child.try_wait().expect("wait"));
+        let status = klamm_e2e::wait::until("the broker to exit", || self.child.try_wait().expect("wait"));
         assert!(status.success(), "{status}\n{}", self.stderr.text());
-        assert_eq!(self.stderr.text(), "", "a packaged configuration gives no warning");
+        assert_eq!(self.stderr.text(), "", "the packaged configuration should cause no warnings");
     }
 }
 

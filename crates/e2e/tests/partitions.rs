@@ -1,6 +1,8 @@
-//! Real network partitions between three nodes, under a producer, a consumer group and transactions.
+//! Tests real network partitions between three nodes while a producer, a consumer group and transactions are
+//! running.
 //!
-//! `KLAMM_PARTITION_ROUNDS` (1) asks for more rounds, and `KLAMM_PARTITION_SEED` (1) for other victims and durations.
+//! `KLAMM_PARTITION_ROUNDS` (default 1) sets the number of rounds, and `KLAMM_PARTITION_SEED` (default 1)
+//! selects the affected nodes and the durations.
 
 use std::time::Duration;
 
@@ -16,11 +18,11 @@ use klamm_e2e::{broker, load};
 enum Shape {
     /// The node and the other two cannot reach each other.
     Isolated,
-    /// The node receives no packets from the others, which still receive its own.
+    /// The node receives no packets from the others, but they still receive its packets.
     Deaf,
-    /// The node's connections to the others are dead, but theirs to it work.
+    /// The connections that the node opens to the others are blocked, but their connections to it work.
     CannotCall,
-    /// The other two cannot reach each other, and both reach the node.
+    /// The other two nodes cannot reach each other, but both can reach the node.
     Bridge,
 }
 
@@ -33,7 +35,9 @@ struct Partition {
 
 impl Partition {
     fn cuts(&self) -> Vec<Cut> {
-        let [node, a, b] = [0, 1, 2].map(|step| (self.node + step) % 3);
+        let node = self.node % 3;
+        let a = (self.node + 1) % 3;
+        let b = (self.node + 2) % 3;
         match self.shape {
             Shape::Isolated => {
                 vec![
@@ -50,7 +54,8 @@ impl Partition {
     }
 }
 
-/// Each shape once, after a few transactions. Every second round has partitions that outlast `request.timeout.ms`.
+/// Plans one partition of each shape, each after a few transactions. In every second round, a partition can
+/// outlast `request.timeout.ms`.
 fn plan(round: u64, random: &mut Random) -> Vec<(u64, Partition)> {
     let durations_ms = if round.is_multiple_of(2) { 4_000..=7_000 } else { 1_000..=40_000 };
     let partition = |shape| {

@@ -1,4 +1,5 @@
-//! The limits of `docs/operations.md` at their defaults: well above the usual size, and just past each.
+//! Tests the default limits in `docs/operations.md`, with sizes well above the usual and just past each
+//! limit.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -14,12 +15,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::rights::request;
 
-/// The address in a URL.
+/// Returns the socket address in a URL.
 pub fn address_of(url: &str) -> SocketAddr {
     url.split('/').nth(2).and_then(|address| address.parse().ok()).expect("an address")
 }
 
-/// Sends `head`, which lacks its last line break, and `body`; returns the whole response.
+/// Sends an HTTP request and returns the entire response. `head` must not end with a line break.
 pub fn http(address: SocketAddr, head: &str, body: &str) -> String {
     let mut stream = raw::connect(address);
     let request = format!(
@@ -28,7 +29,7 @@ pub fn http(address: SocketAddr, head: &str, body: &str) -> String {
     );
     raw::write(&mut stream, request.as_bytes());
     let mut response = Vec::new();
-    // A server that has not read all of a request resets the connection after its response.
+    // A server that has not read the entire request resets the connection after it responds.
     let _ = stream.read_to_end(&mut response);
     String::from_utf8_lossy(&response).into_owned()
 }
@@ -41,11 +42,11 @@ fn produce(stream: &mut TcpStream, batches: Vec<bytes::Bytes>) -> Vec<produce::P
     let mut request = request! { produce::ProduceRequest { acks = -1, timeout_ms = 30_000, topic_data [name = "t".into()] }};
     let data = |records| produce::PartitionProduceData { index: 0, records: Some(Records::Inline(records)) };
     request.topic_data[0].partition_data = batches.into_iter().map(data).collect();
-    ask(stream, &request, 9).expect("answered").responses.remove(0).partition_responses
+    ask(stream, &request, 9).expect("a response").responses.remove(0).partition_responses
 }
 
 #[test]
-fn requests_and_batches() {
+fn request_batch_and_fetch_sizes_are_limited() {
     let broker = Broker::start();
     clients::create_topic(&broker.bootstrap(), "t", 1, &[]);
     let mut stream = raw::connect(broker.address());
@@ -63,12 +64,12 @@ fn requests_and_batches() {
     assert_eq!(raw::exchange(broker.address(), &104_857_601_u32.to_be_bytes()), Answer::Closed);
 
     let fetch = request! { fetch::FetchRequest { topics [topic = "t".into(), partitions [partition_max_bytes = i32::MAX]] }};
-    let fetched = ask(&mut stream, &fetch, 11).expect("answered").responses.remove(0).partitions.remove(0);
+    let fetched = ask(&mut stream, &fetch, 11).expect("a response").responses.remove(0).partitions.remove(0);
     assert!((50 << 20..=57_671_680).contains(&fetched.records.expect("records").len_bytes()));
 }
 
 #[test]
-fn items_of_a_request() {
+fn the_number_of_items_in_a_request_is_limited() {
     let broker = Broker::start();
     let is_answered = |name: String, count| {
         let mut request =
@@ -82,7 +83,7 @@ fn items_of_a_request() {
 }
 
 #[test]
-fn errors_of_records_and_long_messages() {
+fn record_errors_and_error_message_lengths_are_limited() {
     let broker = Broker::start();
     clients::create_topic(&broker.bootstrap(), "t", 1, &[("cleanup.policy", "compact")]);
     let mut stream = raw::connect(broker.address());
@@ -96,13 +97,13 @@ fn errors_of_records_and_long_messages() {
         let name = "?".repeat(name_bytes);
         let describe = request! { describe_configs::DescribeConfigsRequest { resources [resource_type = 2, resource_name = name.clone().into()] }};
         let message =
-            ask(&mut stream, &describe, 4).expect("answered").results.remove(0).error_message.unwrap();
+            ask(&mut stream, &describe, 4).expect("a response").results.remove(0).error_message.unwrap();
         assert!(message.len() <= 4_096 && message.contains(&name) == is_whole);
     }
 }
 
 #[test]
-fn new_partitions_and_commit_metadata() {
+fn new_partition_counts_and_commit_metadata_are_limited() {
     let broker = Broker::start();
     clients::create_topic(&broker.bootstrap(), "t", 1, &[]);
     let mut stream = raw::connect(broker.address());
@@ -111,7 +112,7 @@ fn new_partitions_and_commit_metadata() {
             validate_only = true, topics [name = "new".into(), num_partitions = count, replication_factor = 1]
         }};
         assert_eq!(
-            ErrorCode::of(ask(&mut stream, &create, 7).expect("answered").topics[0].error_code),
+            ErrorCode::of(ask(&mut stream, &create, 7).expect("a response").topics[0].error_code),
             expected
         );
     }
@@ -130,7 +131,7 @@ fn new_partitions_and_commit_metadata() {
 }
 
 #[test]
-fn idle_connections_do_not_silence_the_probes() {
+fn idle_connections_do_not_block_health_probes() {
     let broker = Broker::start();
     let address = address_of(&broker.console());
     let is_served = |stream: &mut TcpStream| {
@@ -152,9 +153,10 @@ fn idle_connections_do_not_silence_the_probes() {
 }
 
 #[test]
-fn heads_bodies_and_subjects_over_http() {
+fn http_head_body_and_subject_sizes_are_limited() {
     let broker = Broker::start();
-    let [console, registry] = [broker.console(), broker.registry()].map(|url| address_of(&url));
+    let console = address_of(&broker.console());
+    let registry = address_of(&broker.registry());
     for (address, path, head_bytes_max) in [(console, "/livez", 96 << 10), (registry, "/subjects", 32 << 10)]
     {
         let with_token =

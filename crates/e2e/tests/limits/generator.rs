@@ -1,4 +1,4 @@
-//! Builds well-formed requests of any API and version that multiply as much as they can.
+//! Builds well-formed requests, for any API and version, that amplify memory use as much as possible.
 
 use bytes::Bytes;
 use klamm_e2e::random::Random;
@@ -7,31 +7,33 @@ use klamm_protocol::cost::request_cost;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::wire::{DecodeError, Decoder, Request, Source, Value, WireStr, encode_data};
 
-/// A topic and a group have this name.
+/// The name of an existing topic, which is also used as the group ID.
 pub const KNOWN: &str = "known";
 const LONGEST_BYTES: usize = i16::MAX as usize;
-/// For arrays of single bytes, which cost next to nothing.
+/// Limits arrays of single bytes, which cost almost nothing.
 const COUNT_MAX: usize = 100_000;
 
-/// One array of the request is as long as the limit allows, and the others have at most one element.
+/// The shape of a request. One array is as long as the limit allows, and the others have at most one element.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// In the order in which the arrays begin.
+    /// The index of the long array, in the order in which the arrays begin.
     long_array: usize,
     count: usize,
-    /// Whether the long array's elements differ in their names, numbers and ids.
+    /// Whether the long array's elements differ in their names and, for the next field, in their numbers and
+    /// IDs.
     has_distinct_names: bool,
     has_distinct_numbers: bool,
-    /// Which strings have the greatest length, by the bit of their position.
+    /// A bit mask, by position, of the strings that have the maximum length.
     pub long_strings: u64,
-    /// Which arrays after the long one are empty, likewise.
+    /// A bit mask, by position, of the arrays after the long one that are empty.
     empty_arrays: u64,
     topic_id: Uuid,
     seed: u64,
 }
 
 impl Shape {
-    /// A random shape whose cost is just within `bytes_max`, or now and then just beyond. The flag tells which.
+    /// Returns a random shape whose cost is just within `bytes_max`, or occasionally just beyond it. The flag
+    /// is `true` if the cost is within the limit.
     pub fn draw<R: Request>(
         random: &mut Random,
         version: i16,
@@ -53,7 +55,8 @@ impl Shape {
             return (shape, true);
         }
         shape.long_array = random.draw() as usize % array_count;
-        let [one, two] = [1, 2].map(|count| Self { count, ..shape.clone() }.cost::<R>(version));
+        let one = Self { count: 1, ..shape.clone() }.cost::<R>(version);
+        let two = Self { count: 2, ..shape.clone() }.cost::<R>(version);
         let Some(spare_bytes) = bytes_max.checked_sub(one) else { return (shape, false) };
         let count_max = spare_bytes / (two - one).max(1) + 1;
         shape.count = (count_max + usize::from(random.draw().is_multiple_of(8))).min(COUNT_MAX);
@@ -70,14 +73,14 @@ impl Shape {
         request_cost(R::API_KEY, version, &Decoder::new(body, 0), usize::MAX).expect(R::NAME)
     }
 
-    /// With the number of its arrays.
+    /// Builds the request, and also returns the number of arrays in it.
     fn build<R: Request>(&self, version: i16) -> (R, usize) {
         let mut generator = Generator { shape: self, position: Position::default(), element: None };
         (R::read(&mut generator, version).expect(R::NAME), generator.position.arrays)
     }
 }
 
-/// How many values of each kind came before. It is the same for all elements of an array.
+/// The number of values of each kind generated so far. All elements of an array start from the same position.
 #[derive(Clone, Copy, Default)]
 struct Position {
     arrays: usize,
@@ -88,7 +91,7 @@ struct Position {
 struct Generator<'a> {
     shape: &'a Shape,
     position: Position,
-    /// Within the long array.
+    /// The index of the current element, while inside the long array.
     element: Option<usize>,
 }
 
@@ -98,7 +101,7 @@ impl Generator<'_> {
         values[Random::of(self.shape.seed ^ self.position.numbers).draw() as usize % values.len()]
     }
 
-    /// Small numbers are valid as indexes, counts, ids and timeouts alike.
+    /// Returns a small number, which is valid as an index, count, ID or timeout.
     fn number(&mut self) -> i32 {
         let constant = self.one_of(&[0, 0, 1, 1, -1, 7]);
         let is_distinct = self.one_of(&[true, true, false]) && self.shape.has_distinct_numbers;
@@ -115,7 +118,7 @@ impl Source for Generator<'_> {
         Ok(self.one_of(&[0, 0, 1, 1, 2, 2, 4, 16, 32]))
     }
 
-    /// Never 0, which as `acks` would have no response.
+    /// Never returns 0, because a request with `acks=0` gets no response.
     fn i16(&mut self) -> Result<i16, DecodeError> {
         Ok(self.one_of(&[1, -1]))
     }

@@ -1,4 +1,5 @@
-//! Users at the HTTP ports: one cannot hold up another, and what they change is in the audit log.
+//! Tests users of the HTTP listeners. One user cannot block another, and their changes appear in the audit
+//! log.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const CY: &str = "Authorization: Basic Y3k6cHc=";
 /// Bob, with the password `old`.
 const OLD_BOB: &str = "Authorization: Basic Ym9iOm9sZA==";
 
-/// `ann` and `cy` are super users, and `bob` has no rights.
+/// Starts a broker on which `ann` and `cy` are super users, and `bob` has no permissions.
 fn start(folder: &std::path::Path) -> Broker {
     let users = format!("{PLAIN} required user_ann=pw user_bob=pw user_cy=pw;");
     Options::new(&folder.join("data"))
@@ -55,7 +56,8 @@ fn one_request_writes_a_bounded_number_of_denials() {
     let broker = start(folder.path());
     let request =
         describe_groups::DescribeGroupsRequest { groups: vec!["g".into(); 1_000], ..Default::default() };
-    ask(&mut raw::log_in(broker.address(), "bob", "pw").expect("a user"), &request, 5).expect("answered");
+    ask(&mut raw::log_in(broker.address(), "bob", "pw").expect("authenticate"), &request, 5)
+        .expect("a response");
     broker.line_with(&["further denials", "User:bob"]);
     assert_eq!(broker.output().matches(" denied ").count(), 50);
 }
@@ -79,7 +81,8 @@ fn unfinished_bodies_of_one_user_leave_slots_for_another() {
     for user in [CY, BOB] {
         http(registry, &format!("GET /subjects HTTP/1.1\r\n{user}"), "");
     }
-    // A read times out after 15 seconds, so this cannot pass by outwaiting the 30 seconds that a stalled body gets.
+    // A read times out after 15 seconds, so this cannot pass by waiting out the 30-second timeout of a
+    // stalled body.
     assert_eq!(
         status(&http(registry, &format!("POST /subjects/s/versions HTTP/1.1\r\n{ANN}"), &body)),
         "200"
@@ -109,7 +112,7 @@ fn an_old_password_is_tried_once_for_many_requests() {
 fn a_group_with_the_longest_name_breaks_neither_the_list_nor_the_monitor() {
     let folder = broker::folder();
     let broker = start(folder.path());
-    let mut stream = raw::log_in(broker.address(), "ann", "pw").expect("a user");
+    let mut stream = raw::log_in(broker.address(), "ann", "pw").expect("authenticate");
     let group_id = "g".repeat(32_754);
     let create = request! { create_topics::CreateTopicsRequest { topics [name = "t".into(), num_partitions = 1, replication_factor = 1] }};
     ask(&mut stream, &create, 7);
