@@ -1,5 +1,7 @@
-//! CreateDelegationToken, RenewDelegationToken, ExpireDelegationToken and DescribeDelegationToken (KIP-48; 3: for another
-//! owner, KIP-373). HMACs are made and recognised here; the controller decides the rest.
+//! CreateDelegationToken, RenewDelegationToken, ExpireDelegationToken and DescribeDelegationToken (KIP-48).
+//! From version 3, a token can be created for another owner (KIP-373).
+//!
+//! This module computes and matches the HMACs. The controller does the rest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,9 +38,10 @@ use crate::request::CloseReason;
 use klamm_host::{Host, Pool};
 
 const REQUESTER_VERSION_MIN: i16 = 3;
-/// A time that there is none of.
+/// The value of a timestamp or duration that is not set.
 const NEVER: i64 = -1;
-/// Of owner and renewers together: any user can have a token written to the metadata log.
+/// The limit on the total size of the owner and renewer names. It is needed because any user can have a token
+/// written to the metadata log.
 const NAMES_BYTES_MAX: usize = 16 << 10;
 const EXPIRY_MS: &str = "delegation.token.expiry.time.ms";
 
@@ -76,7 +79,7 @@ pub(super) async fn create<H: Host>(
         (response.token_requester_principal_type, response.token_requester_principal_name) =
             parts(&token.requester);
     }
-    // Not beginning with a dash, which tools take for an option.
+    // The shift ensures that the id does not start with a dash, which tools would parse as an option.
     let id = Uuid::from_random(cx.host.random() >> 1).to_string();
     let created = match check_new(&cx, &token).and_then(|()| key(&cx)) {
         Ok(key) => cx
@@ -146,7 +149,7 @@ pub(super) async fn describe<H: Host>(
     }
 }
 
-/// Removes expired tokens on a node that is its own controller, until it stops.
+/// Periodically removes expired tokens on a standalone node, until the node stops.
 pub(crate) async fn sweep<H: Host>(
     broker: Arc<Broker<H>>,
     interval_ms: u64,
@@ -157,18 +160,21 @@ pub(crate) async fn sweep<H: Host>(
             _ = stop.wait_for(|stop| *stop) => return,
             () = broker.host.sleep_until(broker.host.mono().plus_ms(interval_ms)) => {}
         }
-        // Nobody logs in by what stays until next time.
+        // Errors can be ignored. An expired token that remains until the next run cannot be used to
+        // authenticate.
         let _ = broker.controller.ask(questions::sweep_tokens(broker.host.wall())).await;
     }
 }
 
-/// Kafka's controllers leave it to the broker that forwards to see who has logged in.
+/// Returns true if the request must be rejected here instead of being forwarded. Kafka's controllers rely on
+/// the forwarding broker to check how the client authenticated.
 pub(super) fn is_refused_here(api: ApiKey, asker: &Asker) -> bool {
     (ApiKey::CreateDelegationToken..=ApiKey::ExpireDelegationToken).contains(&api)
         && check_asker(asker).is_err()
 }
 
-/// A token that could make or renew tokens would never end (D1).
+/// Rejects anonymous clients and clients that authenticated with a token. A token that could create or renew
+/// tokens would never expire.
 fn check_asker(asker: &Asker) -> Result<(), ErrorCode> {
     if asker.is_delegate || asker.principal == Asker::ANONYMOUS {
         Err(ErrorCode::DelegationTokenRequestNotAllowed)
@@ -198,22 +204,25 @@ fn check_new<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(
     }
 }
 
-/// What `key` allows, or less if that is wanted.
+/// Returns the requested duration, capped by the setting `key`. If none was requested, returns the value of
+/// the setting.
 fn within<H: Host>(cx: &AdminContext<H>, key: &str, wanted_ms: i64) -> i64 {
     let allowed_ms = cx.layers.integer(key).unwrap_or(0);
     if wanted_ms > 0 { wanted_ms.min(allowed_ms) } else { allowed_ms }
 }
 
-/// Gives the error code, and the token's end.
+/// Renews or expires the token with `hmac`. Returns the error code and the token's expiry timestamp.
 async fn change<H: Host>(
     cx: &AdminContext<H>,
     hmac: &[u8],
     change: TokenChange,
 ) -> Result<(i16, i64), CloseReason> {
     let found = match key(cx) {
-        // An HMAC for each token that there is.
+        // The search computes an HMAC for every existing token, so it runs on the CPU pool.
         Ok(key) => {
-            let (key, image, hmac) = (key.clone(), cx.image.clone(), hmac.to_vec());
+            let key = key.clone();
+            let image = cx.image.clone();
+            let hmac = hmac.to_vec();
             let find = move || image.tokens().keys().find(|id| key.is_hmac_of(id, &hmac)).cloned();
             cx.host.offload(Pool::Cpu, find).await.ok_or(ErrorCode::DelegationTokenNotFound)
         }
@@ -233,7 +242,8 @@ async fn change<H: Host>(
     })
 }
 
-/// The request's own line cannot say which token it is about: it has the HMAC, or nothing.
+/// Writes an audit line with the token id. The request's own audit line cannot identify the token, because
+/// the request contains only the HMAC, or nothing at all.
 fn audit<H: Host>(cx: &AdminContext<H>, id: &str, end: WallMs) {
     tracing::info!(target: "klamm::audit", principal = cx.asker.principal, id, expiry_ms = end.0, "token");
 }

@@ -1,8 +1,8 @@
-//! DeleteGroups, versions 0 to 3: groups without members, and their offsets. 3 has room for a message, for errors that there are
-//! none of here.
+//! DeleteGroups, versions 0 to 3. Deletes groups that have no members, together with their offsets. Version 3
+//! adds an error message field, for errors that do not occur here.
 //!
-//! NON_EMPTY_GROUP with members, GROUP_ID_NOT_FOUND where there is none. The group with the empty id, which
-//! whoever only commits may have, goes like any other.
+//! Fails with `NON_EMPTY_GROUP` if the group has members, and with `GROUP_ID_NOT_FOUND` if it does not exist.
+//! The group with the empty id, which clients that only commit offsets may use, is deleted like any other.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::messages::delete_groups::{

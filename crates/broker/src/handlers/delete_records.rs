@@ -1,11 +1,12 @@
-//! DeleteRecords, versions 0 to 2 (KIP-107): raises the log start offset; whole segments below it go. Unlike in
-//! Kafka so does the active one, unless it is small, when nothing is left of it.
+//! DeleteRecords, versions 0 to 2 (KIP-107). Advances the log start offset and deletes the segments that are
+//! entirely below it. Unlike in Kafka, the active segment is also deleted if none of its records remain,
+//! unless it is small.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | OFFSET_OUT_OF_RANGE | above the high watermark, or negative and not -1 ("up to the high watermark") |
-//! | POLICY_VIOLATION | the topic is only compacted; one that keeps everything may be cut all the same |
-//! | INVALID_TOPIC_EXCEPTION | an internal topic |
+//! | `OFFSET_OUT_OF_RANGE` | The offset is above the high watermark, or is negative and not -1 (which means the high watermark). |
+//! | `POLICY_VIOLATION` | The topic's cleanup policy is only `compact`. Records can still be deleted from a topic that keeps everything. |
+//! | `INVALID_TOPIC_EXCEPTION` | The topic is internal. |
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use klamm_storage::partition::Partition;
 use klamm_storage::partition::registry::Missing;
 use klamm_storage::retention::delete_delay_ms;
 
-/// Asks for everything up to the high watermark.
+/// The offset that requests deletion up to the high watermark.
 const HIGH_WATERMARK: i64 = -1;
 
 type Deleted = Result<(Arc<Partition>, Offset), ErrorCode>;
@@ -40,7 +41,7 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: DeleteRecordsReques
     wait_for_others(&cx.broker, &mut done, request.timeout_ms).await;
     let mut done = done.into_iter();
     let mut answer = |partition_index: i32| {
-        let done = done.next().expect("one result a partition");
+        let done = done.next().expect("there is one result per partition");
         DeleteRecordsPartitionResult {
             partition_index,
             low_watermark: done.as_ref().map_or(-1, |(_, start)| start.0),
@@ -56,7 +57,8 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: DeleteRecordsReques
     DeleteRecordsResponse { topics: topics.collect(), ..Default::default() }
 }
 
-/// Moves the start and takes the segments below it out of sight; their files are retention's.
+/// Advances the log start offset and removes the segments below it from the log. Their files are deleted
+/// later, as for retention.
 async fn delete<H: Host>(
     broker: &Arc<Broker<H>>,
     topic: &str,
@@ -77,12 +79,13 @@ async fn delete<H: Host>(
     if to.0 < 0 || to > limits.high_watermark.offset {
         return Err(ErrorCode::OffsetOutOfRange);
     }
-    let (of, removals) = (partition.clone(), broker.removals.clone());
+    let of = partition.clone();
+    let removals = broker.removals.clone();
     let now = broker.host.wall();
     let moved = partition.with_log_offloaded(&broker.host, move |log| {
         let reserve = &of.dir().reserve;
         let removal = reserve.with_room(LogError::is_full, || log.delete_records(to, now))?;
-        // In the partition's turn, so that a request that is given up leaves no file behind.
+        // This is queued while the log is held, so that a cancelled request does not leak files.
         removals.leave(of, removal, delete_delay_ms(&config));
         Ok::<_, LogError>(())
     });
@@ -101,7 +104,7 @@ async fn delete<H: Host>(
     }
 }
 
-/// What was deleted is answered once it is gone on every live replica.
+/// Waits until every live replica has deleted the records, or until the timeout expires.
 async fn wait_for_others<H: Host>(broker: &Arc<Broker<H>>, done: &mut [Deleted], timeout_ms: i32) {
     let deadline = broker.host.mono().plus_ms(u64::try_from(timeout_ms).unwrap_or(0));
     for one in done {
@@ -119,7 +122,8 @@ async fn wait_for_others<H: Host>(broker: &Arc<Broker<H>>, done: &mut [Deleted],
     }
 }
 
-/// What was deleted is answered once no start brings it back: one write a log directory.
+/// Checkpoints the new log start offsets, so that a restart cannot bring the records back. This takes one
+/// write per log directory.
 async fn write_down<H: Host>(broker: &Arc<Broker<H>>, mut done: Vec<Deleted>) -> Vec<Deleted> {
     let moved: Vec<_> = done.iter().flatten().map(|(partition, _)| partition.clone()).collect();
     if moved.is_empty() {

@@ -1,8 +1,7 @@
-//! DeleteTopics, versions 1 to 6 (6: by topic id, KIP-516).
+//! DeleteTopics, versions 1 to 6. Version 6 can identify topics by id (KIP-516).
 //!
-//! | error | when |
-//! |---|---|
-//! | TOPIC_DELETION_DISABLED | `delete.topic.enable=false`; INVALID_REQUEST before version 3 |
+//! If `delete.topic.enable` is false, the request fails with `TOPIC_DELETION_DISABLED`, or with
+//! `INVALID_REQUEST` before version 3.
 
 use klamm_cluster::controller::{DeletedTopic, TopicRef, questions};
 use klamm_protocol::error_code::ErrorCode;
@@ -57,7 +56,7 @@ pub(super) async fn handle<H: Host>(
     }
 }
 
-/// A topic is named by name or by id; both or neither is an error of its own.
+/// Returns the topic's name or id. Specifying both or neither is an error for that topic.
 fn to_ref(topic: &DeleteTopicState) -> Result<TopicRef, DeletableTopicResult> {
     let refused = |message: &'static str| DeletableTopicResult {
         name: topic.name.clone(),

@@ -15,10 +15,10 @@ use klamm_host::Host;
 
 const ENTITY_TYPES: [&str; 3] = [USER, CLIENT_ID, IP];
 
-/// What the name of an entity must be.
+/// The condition on an entity's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Match {
-    /// This one, or without a name the default's.
+    /// Matches this name. `None` matches the default entity.
     Exactly(Option<String>),
     Any,
 }
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_meets_what_kafka_would_list() {
+    fn filters_match_the_same_entities_as_in_kafka() {
         let entity = |parts: &[(&str, Option<&str>)]| -> QuotaEntity {
             parts.iter().map(|(kind, name)| ((*kind).into(), name.map(Into::into))).collect()
         };
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_entity_could_match_is_refused() {
+    fn invalid_filters_are_rejected() {
         for (components, error) in [
             (vec![component("", 0, Some("a"))], ErrorCode::InvalidRequest),
             (vec![component("planet", 0, Some("a"))], ErrorCode::UnsupportedVersion),

@@ -1,4 +1,7 @@
-//! DescribeCluster, versions 0 to 2 (KIP-700; 1: endpoint type, KIP-919; 2: fenced brokers, KIP-1073).
+//! DescribeCluster, versions 0 to 2 (KIP-700).
+//!
+//! - Version 1: the endpoint type (KIP-919).
+//! - Version 2: fenced brokers (KIP-1073).
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_cluster::{
@@ -9,7 +12,7 @@ use super::authorized;
 use super::context::Context;
 use klamm_host::Host;
 
-/// The endpoint type of a broker's listener; the other one is a controller's.
+/// The endpoint type of a broker's listener, as opposed to a controller's.
 const ENDPOINT_BROKER: i8 = 1;
 const ENDPOINT_CONTROLLER: i8 = 2;
 

@@ -1,14 +1,13 @@
-//! DescribeConfigs, versions 1 to 4: topics, brokers, groups, client metrics, with true sources and synonyms; and the
-//! levels of this broker's loggers.
+//! DescribeConfigs, versions 1 to 4. Describes topics, brokers, groups and client metrics, with their actual
+//! sources and synonyms, as well as the levels of this broker's loggers.
 //!
-//! | version | |
-//! |---|---|
-//! | 3 | a text for each key, if asked for (KIP-569); it is Klamm's own |
+//! - Version 3: documentation for each key, on request (KIP-569). The text is Klamm's own.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | UNKNOWN_TOPIC_OR_PARTITION, INVALID_TOPIC_EXCEPTION | no such topic, no topic name |
-//! | INVALID_REQUEST | another broker's id, or a resource type that does not exist; more than `klamm.response.max.bytes` allows |
+//! | `UNKNOWN_TOPIC_OR_PARTITION` | The topic does not exist. |
+//! | `INVALID_TOPIC_EXCEPTION` | The topic name is invalid. |
+//! | `INVALID_REQUEST` | The id is another broker's, the resource type is unknown, or the response would exceed `klamm.response.max.bytes`. |
 
 use std::collections::BTreeSet;
 
@@ -42,7 +41,8 @@ pub(super) async fn handle<H: Host>(
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     let image = cx.broker.image.load();
-    // Each resource has dozens of entries. Existing topics are bounded by the cluster's size, and anything else by this.
+    // Each resource has dozens of entries. The cluster's size bounds the entries of existing topics, and this
+    // budget bounds all others.
     let mut entries_left = cx.broker.config.response_bytes_max / ITEM_COST_BYTES;
     let mut described_topics = BTreeSet::new();
     let results = request
@@ -143,7 +143,7 @@ fn describe<H: Host>(
     }
 }
 
-/// Levels as configs: that is how Kafka's tools show them.
+/// Returns the log levels as config entries, which is how Kafka's tools show them.
 fn describe_loggers() -> Vec<ConfigEntry> {
     let entry = |(name, level): (String, &str)| ConfigEntry {
         name,
@@ -154,7 +154,8 @@ fn describe_loggers() -> Vec<ConfigEntry> {
         sensitive: false,
         synonyms: Vec::new(),
     };
-    // Also with dots: `kafka-configs.sh` alters only what is listed, and takes no colons.
+    // Each logger is also listed with dots, because `kafka-configs.sh` only alters listed loggers and does
+    // not accept colons.
     let spellings = |(name, level): (&str, _)| [(name.to_owned(), level), (name.replace("::", "."), level)];
     loggers::levels()
         .flat_map(spellings)
@@ -164,7 +165,7 @@ fn describe_loggers() -> Vec<ConfigEntry> {
         .collect()
 }
 
-/// Whose keys a resource of this type has.
+/// Returns the set of keys that applies to a resource type.
 fn scope_of(resource_type: i8) -> Option<ConfigScope> {
     match ConfigResourceType::from_code(resource_type) {
         ConfigResourceType::Topic => Some(ConfigScope::Topic),
@@ -175,7 +176,8 @@ fn scope_of(resource_type: i8) -> Option<ConfigScope> {
     }
 }
 
-/// With texts where `documented` says whose keys these are.
+/// Converts an entry for the response. If `documentation_scope` is given, the key's documentation in that
+/// scope is included.
 fn to_response(
     entry: ConfigEntry,
     include_synonyms: bool,

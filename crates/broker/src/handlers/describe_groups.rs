@@ -1,7 +1,9 @@
-//! DescribeGroups, versions 0 to 6: classic groups with their members.
+//! DescribeGroups, versions 0 to 6. Describes classic groups and their members.
 //!
-//! - 3: authorized operations (KIP-430). 4: static members. 6: GROUP_ID_NOT_FOUND for a group that is not there; before,
-//!   it is shown as dead.
+//! - Version 3: authorized operations (KIP-430).
+//! - Version 4: static members.
+//! - Version 6: `GROUP_ID_NOT_FOUND` for a group that does not exist. Earlier versions report such a group as
+//!   dead.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;

@@ -1,11 +1,11 @@
-//! DescribeLogDirs, versions 1 to 5 (KIP-113): what lies in which log directory, and how much room there is.
+//! DescribeLogDirs, versions 1 to 5 (KIP-113). Lists the partitions and the disk space of each log directory.
 //!
-//! - A directory that is offline is listed with KAFKA_STORAGE_ERROR and no partitions.
-//! - Version 4 adds the size of the file system and its free room (KIP-827), version 5 whether the directory takes
-//!   new partitions (KIP-1066).
-//! - A partition on its way to another directory is listed in both; the copy has `is_future_key`, and as its lag the
-//!   offsets it has yet to copy, estimated from the bytes.
-//! - The metadata log is not listed, as in Kafka.
+//! - An offline directory is listed with `KAFKA_STORAGE_ERROR` and no partitions.
+//! - Version 4 adds the total and usable size of the file system (KIP-827). Version 5 adds whether the
+//!   directory accepts new partitions (KIP-1066).
+//! - A partition that is moving to another directory is listed in both. The copy has `is_future_key` set, and
+//!   its lag is the number of offsets left to copy, estimated from the bytes.
+//! - As in Kafka, the metadata log is not listed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -59,14 +59,15 @@ fn result(described: Described) -> DescribeLogDirsResult {
     }
 }
 
-/// What a copy of `copied` bytes has yet to copy of a log of `size` bytes: in offsets, as near as bytes tell.
+/// Estimates how many offsets remain to be copied when `copied` of the log's `size` bytes have been copied.
 fn lag(limits: &Limits, size: u64, copied: u64) -> i64 {
     let count = i128::from(limits.end.offset.0 - limits.log_start.0);
     let left = i128::from(size.saturating_sub(copied));
     i64::try_from(count * left / i128::from(size.max(1))).unwrap_or(0)
 }
 
-/// Adds a topic's partitions, or the sorted `wanted` ones, to the directories that they lie in.
+/// Adds a topic's partitions to the results for their directories. If `requested` is given, it must be
+/// sorted, and only those partitions are added.
 fn list(dirs: &LogDirs, results: &mut [DescribeLogDirsResult], topic: &Topic, wanted: Option<&[i32]>) {
     let mut by_dir: BTreeMap<PathBuf, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for partition in topic.partitions.load().iter().flatten() {
@@ -84,7 +85,7 @@ fn list(dirs: &LogDirs, results: &mut [DescribeLogDirsResult], topic: &Topic, wa
             is_future_key,
             ..Default::default()
         };
-        // How far the end is behind the high watermark: never, in the log of a leader.
+        // The lag is how far the log end is below the high watermark, which is always 0 on a leader.
         let here = described(bytes(size), 0, false);
         by_dir.entry(partition.dir().path.clone()).or_default().push(here);
         if let Some((to, copied)) = dirs.moving_to(&topic.name, partition.index) {

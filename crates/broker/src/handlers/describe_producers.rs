@@ -1,14 +1,15 @@
-//! DescribeProducers, version 0 (KIP-664): who writes with a producer id to a partition, and since which
-//! offset a transaction is open.
+//! DescribeProducers, version 0 (KIP-664). Lists the producers that write to a partition with a producer id,
+//! and the first offset of each open transaction.
 //!
-//! A partition that is named twice is described once: a small request would else have any amount of answer.
+//! A partition that is listed twice is described once. Otherwise a small request could produce a response of
+//! unlimited size.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | INVALID_TOPIC_EXCEPTION | no topic may have that name |
-//! | UNKNOWN_TOPIC_OR_PARTITION | no such partition |
-//! | KAFKA_STORAGE_ERROR | its log directory has failed |
-//! | NOT_LEADER_OR_FOLLOWER | it moves |
+//! | `INVALID_TOPIC_EXCEPTION` | The topic name is invalid. |
+//! | `UNKNOWN_TOPIC_OR_PARTITION` | The partition does not exist. |
+//! | `KAFKA_STORAGE_ERROR` | The partition's log directory has failed. |
+//! | `NOT_LEADER_OR_FOLLOWER` | This broker does not lead the partition, for example because it is moving. |
 
 use klamm_log::{Log, ProducerEntry};
 use klamm_protocol::error_code::ErrorCode;
@@ -57,9 +58,11 @@ async fn producers<H: Host>(
     if !is_valid(topic) {
         return Err((ErrorCode::InvalidTopicException, format!("Topic name is invalid: {topic}")));
     }
-    let unknown = || (ErrorCode::UnknownTopicOrPartition, format!("There is no partition {topic}-{index}"));
+    let unknown =
+        || (ErrorCode::UnknownTopicOrPartition, format!("Partition {topic}-{index} does not exist"));
     let known = broker.topics.load().by_name(topic).cloned().ok_or_else(unknown)?;
-    let moves = || (ErrorCode::NotLeaderOrFollower, format!("{topic}-{index} is not led here now"));
+    let moves =
+        || (ErrorCode::NotLeaderOrFollower, format!("This broker is not the leader of {topic}-{index}"));
     let partition = known.partition(index).map_err(|missing| match missing {
         Missing::Unknown => unknown(),
         Missing::Offline => {

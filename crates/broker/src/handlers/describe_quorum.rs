@@ -1,6 +1,9 @@
-//! DescribeQuorum, versions 0 to 2 (KIP-595; 1: times of fetches, KIP-836; 2: directories and endpoints, KIP-853).
+//! DescribeQuorum, versions 0 to 2 (KIP-595).
 //!
-//! This node is the one voter, and leads.
+//! - Version 1: fetch timestamps (KIP-836).
+//! - Version 2: directory ids and endpoints (KIP-853).
+//!
+//! This handler runs on a standalone node, which is the only voter and therefore the leader.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
@@ -13,7 +16,7 @@ use super::context::Context;
 use klamm_host::Host;
 
 const METADATA_TOPIC: &str = "__cluster_metadata";
-/// Earlier answers have no fields for directories and endpoints.
+/// The first version with fields for directory ids and endpoints.
 const ENDPOINT_VERSION_MIN: i16 = 2;
 
 pub(super) async fn handle<H: Host>(
@@ -21,7 +24,7 @@ pub(super) async fn handle<H: Host>(
     request: DescribeQuorumRequest,
 ) -> DescribeQuorumResponse {
     let Some(quorum) = cx.broker.controller.leadership() else {
-        // Elsewhere it is forwarded.
+        // On a node that is not standalone, the request is forwarded instead.
         return DescribeQuorumResponse { error_code: ErrorCode::NotController.code(), ..Default::default() };
     };
     let image = cx.broker.image.load();

@@ -1,9 +1,9 @@
-//! DescribeShareGroupOffsets, versions 0 and 1 (KIP-932): where share groups' windows start.
+//! DescribeShareGroupOffsets, versions 0 and 1 (KIP-932). Returns the start offsets of share groups.
 //!
-//! - 1: the lag (KIP-1226), for which the partitions' leaders are asked.
+//! - Version 1: the lag (KIP-1226), which requires a request to each partition's leader.
 //!
-//! Without topics it tells of all that the group has, which only its coordinator knows. A group, topic or partition that is
-//! not known has the start offset -1, and no error.
+//! If the request lists no topics, the response covers all partitions of the group, which only the group's
+//! coordinator knows. An unknown group, topic or partition has start offset -1 and no error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, Offset, PartitionIndex};
 use klamm_protocol::messages::describe_share_group_offsets::{
-    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup as AskedGroup,
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup as RequestedGroup,
     DescribeShareGroupOffsetsResponse, DescribeShareGroupOffsetsResponseGroup as Group,
     DescribeShareGroupOffsetsResponsePartition as Partition, DescribeShareGroupOffsetsResponseTopic as Topic,
 };
@@ -32,8 +32,9 @@ use crate::request::told;
 use crate::share::{lookup, persister};
 use crate::transactions::chunks::in_chunks;
 
-/// ListOffsets' timestamp for the high watermark, and its replica id of a consumer.
+/// The ListOffsets timestamp that requests the high watermark.
 const LATEST: i64 = -1;
+/// The replica id that identifies a consumer in ListOffsets.
 const CONSUMER_ID: i32 = -1;
 const UNKNOWN_LAG: i64 = -1;
 
@@ -41,7 +42,8 @@ pub(super) async fn handle<H: Host>(
     cx: Context<H>,
     request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
-    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut groups = Vec::new();
+    let mut seen = BTreeSet::new();
     for asked in request.groups {
         let group_id = asked.group_id.clone();
         if seen.insert(group_id.clone()) {
@@ -56,9 +58,10 @@ pub(super) async fn handle<H: Host>(
 
 async fn describe_group<H: Host>(
     broker: &Arc<Broker<H>>,
-    asked: AskedGroup,
+    asked: RequestedGroup,
 ) -> Result<Vec<Topic>, ErrorCode> {
-    let (image, group) = (broker.image.load_full(), Arc::from(&*asked.group_id));
+    let image = broker.image.load_full();
+    let group = Arc::from(&*asked.group_id);
     if !is_served(&image) {
         return Err(ErrorCode::UnsupportedVersion);
     }
@@ -139,14 +142,15 @@ fn answer(partition_index: i32, state: Operated, log_end: Option<Offset>) -> Par
     }
 }
 
-/// The high watermarks, as far as their leaders tell them.
+/// Returns the high watermarks of those partitions whose leaders respond.
 async fn log_ends<H: Host>(
     broker: &Broker<H>,
     image: &MetadataImage,
     topic: &TopicImage,
     indexes: &[i32],
 ) -> BTreeMap<i32, Offset> {
-    let (mut ends, mut elsewhere) = (BTreeMap::new(), BTreeMap::<NodeId, Vec<_>>::new());
+    let mut ends = BTreeMap::new();
+    let mut elsewhere = BTreeMap::<NodeId, Vec<_>>::new();
     for &partition_index in indexes {
         let index = PartitionIndex(partition_index);
         if let Ok(log) = lookup::led_log(broker, None, (topic.id, index)) {

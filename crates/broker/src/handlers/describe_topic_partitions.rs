@@ -1,5 +1,5 @@
-//! DescribeTopicPartitions, version 0 (KIP-966): topics in name order, at most so many partitions,
-//! and a cursor to go on from.
+//! DescribeTopicPartitions, version 0 (KIP-966). Returns topics in name order, up to a limit on partitions,
+//! with a cursor for the next page.
 
 use std::collections::BTreeSet;
 
@@ -25,9 +25,9 @@ pub(super) async fn handle<H: Host>(
     request: DescribeTopicPartitionsRequest,
 ) -> Result<DescribeTopicPartitionsResponse, CloseReason> {
     if request.cursor.as_ref().is_some_and(|cursor| cursor.partition_index < 0) {
-        return Err(CloseReason::Malformed("a cursor with a negative partition".into()));
+        return Err(CloseReason::Malformed("the cursor has a negative partition index".into()));
     }
-    // What is hidden must neither fill a page nor stand in its cursor.
+    // Topics that the client may not see must not count towards a page or appear in its cursor.
     Ok(answer(&cx.broker.image.load(), &request, |name| {
         cx.access.as_ref().is_none_or(|access| access.sees(name))
     }))
@@ -50,7 +50,7 @@ fn answer(
     let mut response = DescribeTopicPartitionsResponse::default();
     for name in names.range(first_topic..).filter(|name| sees(name)) {
         let Some(topic) = image.topic_by_name(name) else {
-            // A topic of the cursor that has gone since is simply not there any more.
+            // When all topics are listed, a topic that was deleted since the cursor was issued is skipped.
             if !wants_all {
                 response.topics.push(unknown(name));
             }

@@ -1,13 +1,13 @@
-//! DescribeTransactions, version 0 (KIP-664): transactional ids and their transactions.
+//! DescribeTransactions, version 0 (KIP-664). Describes transactional ids and their transactions.
 //!
-//! An id that is named twice is described once, unlike in Kafka: a small request would else have any amount
-//! of answer.
+//! Unlike in Kafka, an id that is listed twice is described once. Otherwise a small request could produce a
+//! response of unlimited size.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | INVALID_REQUEST | an empty transactional id |
-//! | TRANSACTIONAL_ID_NOT_FOUND | nobody has used it, or it has expired |
-//! | COORDINATOR_LOAD_IN_PROGRESS, NOT_COORDINATOR | there is no answer now |
+//! | `INVALID_REQUEST` | The transactional id is empty. |
+//! | `TRANSACTIONAL_ID_NOT_FOUND` | The id has never been used, or has expired. |
+//! | `COORDINATOR_LOAD_IN_PROGRESS`, `NOT_COORDINATOR` | The coordinator is loading or is on another broker. |
 
 use std::collections::BTreeSet;
 

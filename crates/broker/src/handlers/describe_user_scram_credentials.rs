@@ -1,4 +1,5 @@
-//! DescribeUserScramCredentials, version 0 (KIP-554): what the metadata holds, without the secrets.
+//! DescribeUserScramCredentials, version 0 (KIP-554). Lists the credentials in the metadata, without their
+//! secrets.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,7 @@ pub(super) async fn handle<H: Host>(
             ..Default::default()
         });
     }
-    // Each name once, with how often it was asked for.
+    // Maps each requested name to the number of times that it is listed.
     let mut asked: BTreeMap<&str, usize> = BTreeMap::new();
     for user in request.users.iter().flatten() {
         *asked.entry(&user.name).or_default() += 1;

@@ -1,10 +1,11 @@
-//! What a request names, each once: one that repeats a partition millions of times gets one answer.
+//! Removes duplicates from requests, so that a request that lists a partition millions of times gets one
+//! result for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_protocol::wire::WireStr;
 
-/// Partitions by topic, in ascending order. Takes no memory for what is named again.
+/// Returns the distinct partitions by topic, in ascending order. Duplicates take no additional memory.
 pub(super) fn distinct_partitions(
     topics: impl IntoIterator<Item = (WireStr, Vec<i32>)>,
 ) -> BTreeMap<WireStr, Vec<i32>> {
@@ -24,7 +25,7 @@ pub(super) fn distinct_partitions(
     distinct
 }
 
-/// Groups, each once, in the order of their first mention.
+/// Returns the distinct group ids in order of first appearance.
 pub(super) fn distinct_groups(mut ids: Vec<WireStr>) -> Vec<WireStr> {
     let mut seen = BTreeSet::new();
     ids.retain(|id| seen.insert(id.clone()));
@@ -36,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_partition_comes_once_however_often_it_is_named() {
+    fn duplicate_partitions_are_removed() {
         let topic = |name: &str, partitions: &[i32]| (WireStr::from(name.to_owned()), partitions.to_vec());
         let named = [topic("u", &[2, 0, 2]), topic("t", &[1; 1_000]), topic("u", &[1, 0]), topic("v", &[])];
         let distinct = distinct_partitions(named);
@@ -45,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn each_group_comes_once_in_the_order_of_the_request() {
+    fn duplicate_groups_are_removed_and_order_is_preserved() {
         let ids = |ids: &[&str]| ids.iter().map(|id| WireStr::from((*id).to_owned())).collect::<Vec<_>>();
         assert_eq!(distinct_groups(ids(&["b", "a", "b", "", "a"])), ids(&["b", "a", ""]));
     }

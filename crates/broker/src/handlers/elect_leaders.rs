@@ -1,4 +1,5 @@
-//! ElectLeaders, versions 0 to 2 (KIP-183; 1: the type of the election, KIP-460). The controller decides.
+//! ElectLeaders, versions 0 to 2 (KIP-183). Version 1 adds the election type (KIP-460). The controller runs
+//! the elections.
 
 use klamm_cluster::controller::{ApiError, ElectLeaders, questions};
 use klamm_protocol::error_code::ErrorCode;
@@ -37,7 +38,7 @@ pub(super) async fn handle<H: Host>(
         if of_topics.last().is_none_or(|last| *last.topic != *topic) {
             of_topics.push(ReplicaElectionResult { topic: topic.into(), ..Default::default() });
         }
-        let last = of_topics.last_mut().expect("there is one");
+        let last = of_topics.last_mut().expect("an entry for this topic was just found or added");
         last.partition_result.push(to_result(index, result));
     }
     ElectLeadersResponse { replica_election_results: of_topics, ..Default::default() }
