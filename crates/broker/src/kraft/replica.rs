@@ -1,10 +1,15 @@
-//! A copy of the metadata log that a quorum keeps: what its leader wrote, and which of it is committed.
+//! This node's replica of the metadata log: the records that the leader wrote, and how many of them are
+//! committed.
 //!
-//! In Kafka's formats, so that a Kafka node goes on with the directory. Synchronous; called where it may block. What it
-//! deliberately does not do: ask anybody, and flush by itself: who only observes fetches again what a power cut takes.
+//! The files use Kafka's formats, so that a Kafka node can take over the directory. All methods are
+//! synchronous and must be called on a thread that may block. The replica never contacts other nodes, and
+//! does not flush appends on its own, because an observer simply refetches whatever a power failure loses.
 //!
-//! **Invariants:** a snapshot is durable before what it replaces goes, and a start repeats what a crash left out; nothing
-//! is handed on before it is committed, and all of it once.
+//! **Invariants:**
+//!
+//! - A snapshot is durable before the data that it replaces is deleted. Startup completes any step that a
+//!   crash interrupted.
+//! - Each batch is handed out exactly once, and only after it is committed.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -38,36 +43,39 @@ use klamm_storage::log_dirs::log_report;
 
 mod leading;
 
-/// Read from the log at once when it opens.
+/// The size of one read while the log is being opened.
 const READ_BYTES: u32 = 1 << 20;
-/// What a snapshot's file ends with until it is whole, as in Kafka.
+/// The suffix of a snapshot file that is still incomplete, as in Kafka.
 const UNFINISHED: &str = ".part";
 
-/// The log, its directory, and what of it is not committed.
+/// The metadata log, its snapshots and its uncommitted batches.
 pub(crate) struct Replica {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     log: Log,
     snapshot: Option<CheckpointId>,
-    /// The snapshot behind which the log is whole: the one before the newest, for those who are a little behind.
+    /// The snapshot from whose end the log is complete. This is the second newest one, so that slightly
+    /// lagging followers can still fetch records.
     start: Option<CheckpointId>,
-    /// On a full disk elections and deletions still find room.
+    /// The reserve file, which provides space for elections and deletions when the disk is full.
     reserve: Arc<Reserve>,
     quorum: Quorum,
-    /// Who votes, by each record that says so from the last committed one on (Q27); before the first, those of a static
-    /// quorum or of what formatting left.
+    /// The voter sets, from the last committed one on. Until the log has a voters record, this holds the
+    /// static voters or those that formatting wrote.
     voters: Vec<Voters>,
-    /// What formatting left for the first leader to write.
+    /// The bootstrap records that formatting left for the first leader to write.
     bootstrap: Option<Vec<MetadataRecord>>,
     durable_end: Offset,
     uncommitted: VecDeque<DecodedBatch>,
-    /// Bytes that were committed since the last snapshot.
+    /// The number of bytes committed since the last snapshot.
     bytes_since_snapshot: u64,
 }
 
 impl Replica {
-    /// Opens or creates the log in `dir`; also gives the image that its newest snapshot stands for. A controller has
-    /// `configured`: the voters of a quorum whose log names none. With `was_clean`, the log opens without recovery.
+    /// Opens or creates the log in `dir`, and returns it with the image of its newest snapshot.
+    ///
+    /// `static_voters` is `Some` on a controller, and applies if the log names no voters. If `was_clean` is
+    /// set, the log is opened without recovery.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
@@ -76,14 +84,14 @@ impl Replica {
         was_clean: bool,
         now: WallMs,
     ) -> Result<(Self, MetadataImage), MetadataError> {
-        disk.create_dir_all(&dir).map_err(|source| io_error("make", &dir, source))?;
+        disk.create_dir_all(&dir).map_err(|source| io_error("create", &dir, source))?;
         for name in names(&*disk, &dir)?.iter().filter(|name| name.ends_with(UNFINISHED)) {
             let path = dir.join(name);
             disk.remove_file(&path).map_err(|source| io_error("remove", &path, source))?;
         }
-        // Without one that can be read the quorum is asked for another.
+        // If no snapshot is readable, a new one is fetched from the quorum.
         let (found, _) = newest_checkpoint(&*disk, &dir)?;
-        // What formatting leaves at offset 0 is for the first leader.
+        // A snapshot at offset 0 comes from formatting, and holds the first leader's bootstrap records.
         let (found, mut formatted) = match found {
             Some((id, checkpoint)) if id.end_offset == Offset(0) => (None, checkpoint),
             found => (found, Checkpoint::default()),
@@ -111,11 +119,12 @@ impl Replica {
             Log::create(open)?
         };
         let limits = log.view().limits();
-        // A broker fetches again what is missing; others rely on what a controller had (Q24).
+        // A broker can refetch the missing records. A controller cannot discard its log, because other nodes
+        // rely on it.
         if limits.log_start > start && configured.is_some() {
             return Err(MetadataError::Gap { path: dir, first: limits.log_start });
         }
-        // The snapshot was fetched in place of this log, which a crash has left (Q23).
+        // A crash has left behind a log that a fetched snapshot was meant to replace.
         let is_replaced = id.zip(log.view().latest_epoch()).is_some_and(|(id, last)| last < id.epoch);
         if limits.end.offset < start
             || limits.log_start > start
@@ -149,12 +158,12 @@ impl Replica {
         } else if !this.has_served() {
             this.bootstrap = read_bootstrap(&*this.disk, &this.dir)?;
         }
-        // What a process that was killed had written may be nowhere but in memory.
+        // Data written by a killed process may exist only in the page cache.
         this.flush()?;
         Ok((this, snapshot::image_of(start, &checkpoint.records)))
     }
 
-    /// What the protocol asks about.
+    /// Returns the summary of the log that the quorum state machine needs.
     pub(crate) fn facts(&self) -> LogFacts {
         let view = self.log.view();
         let epochs = view.leader_epochs();
@@ -177,7 +186,8 @@ impl Replica {
         }
     }
 
-    /// Does what an answer asks for; gives the image of a snapshot that has taken the log's place.
+    /// Applies the change that a fetch response requires. If a snapshot replaced the log, returns the
+    /// snapshot's image.
     pub(crate) fn change(
         &mut self,
         change: Change,
@@ -207,7 +217,7 @@ impl Replica {
         Ok(None)
     }
 
-    /// What is committed and was not handed on.
+    /// Returns the batches below `committed` that have not been returned before.
     pub(crate) fn take_committed(&mut self, committed: Offset) -> Vec<DecodedBatch> {
         let mut taken = Vec::new();
         while let Some(batch) = self.uncommitted.pop_front_if(|first| first.end_offset <= committed) {
@@ -224,7 +234,7 @@ impl Replica {
         taken
     }
 
-    /// The history id that an uncommitted record sets, if one does.
+    /// Returns the history id that an uncommitted record sets, if any.
     pub(crate) fn uncommitted_history(&self) -> Option<HistoryId> {
         self.uncommitted.iter().find_map(|batch| match &batch.content {
             BatchContent::Records(records) => {
@@ -234,12 +244,13 @@ impl Replica {
         })
     }
 
-    /// Bytes that the next start would replay.
+    /// Returns the number of bytes that the next start would replay.
     pub(crate) fn bytes_since_snapshot(&self) -> u64 {
         self.bytes_since_snapshot
     }
 
-    /// Writes `image`, which stands for all that was handed on, and lets go of what it replaces.
+    /// Writes a snapshot of `image`, which must include every batch handed out so far. Then deletes obsolete
+    /// segments and snapshots.
     pub(crate) fn write_snapshot(
         &mut self,
         image: &MetadataImage,
@@ -249,7 +260,7 @@ impl Replica {
         let end_offset = image.next_offset();
         let Some(epoch) = self.log.view().epoch_for_offset(Offset(end_offset.0 - 1)) else { return Ok(()) };
         let id = CheckpointId { end_offset, epoch };
-        // Also if it fails: the next try is as far away as the next snapshot.
+        // Reset the counter first, so that a failed write is not retried until the next snapshot is due.
         self.bytes_since_snapshot = 0;
         let snapshot = Snapshot { id, image, last_written_at, quorum: &self.quorum };
         snapshots::write(&*self.disk, &self.dir, &snapshot, now)?;
@@ -276,24 +287,26 @@ impl Replica {
             let end = start + decoded.size_bytes;
             let batch = trusted_batch(region.slice(start..end))?;
             start = end;
-            let (leader_epoch, origin) = (decoded.epoch, AppendOrigin::Replication);
+            let leader_epoch = decoded.epoch;
+            let origin = AppendOrigin::Replication;
             self.reserve.with_room(AppendError::is_full, || {
                 let plan =
                     self.log.plan(&AppendContext { now, leader_epoch, origin }, std::slice::from_ref(&batch));
                 self.log.write(plan).into_iter().try_for_each(|placed| placed.map(drop))
             })?;
-            // What comes behind it may find no room.
+            // Track each batch immediately, because the next one may fail on a full disk.
             self.take_in(decoded);
         }
         Ok(())
     }
 
-    /// False if a write that failed may have left anything.
+    /// Returns `false` if a failed write may have left partial data in the log.
     pub(crate) fn is_intact(&self) -> bool {
         !self.log.is_poisoned()
     }
 
-    /// Returns true if the log shows that the cluster is past its bootstrap, which makes `bootstrap.checkpoint` obsolete.
+    /// Returns whether the log shows that the cluster is past its bootstrap, which makes
+    /// `bootstrap.checkpoint` obsolete.
     fn has_served(&self) -> bool {
         let registers_broker = |batch: &DecodedBatch| match &batch.content {
             BatchContent::Records(records) => {
@@ -321,7 +334,7 @@ impl Replica {
         decode_batches(region).collect::<Result<_, _>>().map_err(unknown)
     }
 
-    /// What lies behind the snapshot: a leader will say what of it is committed.
+    /// Loads the batches after the snapshot. They count as uncommitted until a leader reports otherwise.
     fn read_uncommitted(&mut self, start: Offset) -> Result<(), MetadataError> {
         let view = self.log.view().clone();
         let end = view.limits().end;
@@ -335,7 +348,7 @@ impl Replica {
                 _ => 0,
             });
             let batches = self.decode(&bytes.slice(..whole))?;
-            // What is there and is no batch is an error, and not the log's end.
+            // Data that is not a valid batch is an error, not the end of the log.
             let Some(last) = batches.last() else { return self.decode(&bytes).map(drop) };
             next = last.end_offset;
             batches
@@ -365,9 +378,10 @@ impl Replica {
         Ok(())
     }
 
-    /// A snapshot that was fetched takes the place of the whole log (Q23).
+    /// Replaces the whole log with a fetched snapshot.
     fn install(&mut self, id: CheckpointId, now: WallMs) -> Result<MetadataImage, MetadataError> {
-        let (unfinished, path) = (self.unfinished(id), self.dir.join(id.file_name()));
+        let unfinished = self.unfinished(id);
+        let path = self.dir.join(id.file_name());
         let Checkpoint { records, kraft_version, voters, .. } = read_checkpoint(&*self.disk, &unfinished)?
             .map_err(|source| MetadataError::Snapshot { path: unfinished.clone(), source })?;
         let rename = || {
@@ -376,7 +390,8 @@ impl Replica {
         };
         rename().map_err(|source| io_error("replace", &path, source))?;
         self.log.truncate_fully_and_start_at(id.end_offset, now)?;
-        (self.snapshot, self.start) = (Some(id), Some(id));
+        self.snapshot = Some(id);
+        self.start = Some(id);
         self.uncommitted.clear();
         self.voters.truncate(1);
         self.bytes_since_snapshot = 0;
@@ -388,9 +403,10 @@ impl Replica {
         Ok(snapshot::image_of(id.end_offset, &records))
     }
 
-    /// Has the disk take all that is in the log.
+    /// Flushes the log to disk.
     pub(crate) fn flush(&mut self) -> Result<(), MetadataError> {
-        // Not the log's own, which may write indexes too: that needs room, and a start reads every batch anyway.
+        // Do not use the log's own flush, which may also write indexes. That needs disk space, and startup
+        // reads every batch anyway.
         let view = self.log.view();
         let end = view.limits().end.offset;
         if self.durable_end < end {
@@ -400,7 +416,7 @@ impl Replica {
         Ok(())
     }
 
-    /// What formatting left for the first leader to write.
+    /// Takes the bootstrap records that formatting left for the first leader to write.
     pub(super) fn take_bootstrap(&mut self) -> Option<Vec<MetadataRecord>> {
         self.bootstrap.take()
     }

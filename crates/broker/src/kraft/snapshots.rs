@@ -1,6 +1,6 @@
-//! Snapshots beside the metadata log: found, read, written, and let go.
+//! Lists, reads, writes and deletes the snapshots of the metadata log.
 //!
-//! **Invariant:** a snapshot is durable before what it replaces goes.
+//! **Invariant:** a snapshot is durable before the data that it replaces is deleted.
 
 use std::path::Path;
 
@@ -17,21 +17,21 @@ use klamm_protocol::time::WallMs;
 
 use super::error::{MetadataError, io_error};
 
-/// The largest snapshot that is read: a million partitions take a tenth.
+/// The maximum size of a snapshot that is read. A million partitions take a tenth of this.
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 2 << 30;
-/// Snapshots that are kept: the newest, and one in case it cannot be read.
+/// The number of snapshots to keep: the newest one, and a fallback in case that is unreadable.
 const SNAPSHOTS_KEPT: usize = 2;
 
-/// An image to write.
+/// The contents of a snapshot that is about to be written.
 pub(super) struct Snapshot<'a> {
     pub(super) id: CheckpointId,
     pub(super) image: &'a MetadataImage,
-    /// When the last of it was written.
+    /// The timestamp of the last record that the snapshot includes.
     pub(super) last_written_at: WallMs,
     pub(super) quorum: &'a Quorum,
 }
 
-/// Writes a snapshot, durably.
+/// Durably writes a snapshot.
 pub(super) fn write(
     disk: &dyn Disk,
     dir: &Path,
@@ -51,10 +51,10 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Lets go of the log below `end`, where a snapshot ends, and of old snapshots.
+/// Deletes the log below `end`, which must be the end offset of a snapshot, and deletes old snapshots.
 pub(super) fn let_go(disk: &dyn Disk, dir: &Path, log: &mut Log, end: Offset) -> Result<(), MetadataError> {
     let removal = log.advance_log_start(end)?;
-    // The snapshot's name says where the log starts, and it is durable.
+    // The log start offset is already durable, because the snapshot's file name records it.
     removal.mark(true)?;
     removal.unlink()?;
     let all = checkpoints(disk, dir)?;
@@ -65,7 +65,7 @@ pub(super) fn let_go(disk: &dyn Disk, dir: &Path, log: &mut Log, end: Offset) ->
     Ok(())
 }
 
-/// Every snapshot beside the log, the oldest first.
+/// Returns the ids of all snapshots in `dir`, oldest first.
 fn checkpoints(disk: &dyn Disk, dir: &Path) -> Result<Vec<CheckpointId>, MetadataError> {
     let mut found: Vec<_> = names(disk, dir)?.iter().filter_map(|name| CheckpointId::parse(name)).collect();
     found.sort();
@@ -84,8 +84,8 @@ pub(super) fn names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, Metadata
 
 type Newest = (Option<(CheckpointId, Checkpoint)>, Option<MetadataError>);
 
-/// The newest snapshot that can be read, and why a newer one cannot: an older one serves if the
-/// log reaches back to it.
+/// Returns the newest readable snapshot, and the error of a newer unreadable one, if any. An older snapshot
+/// is usable if the log reaches back to it.
 pub(super) fn newest_checkpoint(disk: &dyn Disk, dir: &Path) -> Result<Newest, MetadataError> {
     let mut failure = None;
     for id in checkpoints(disk, dir)?.into_iter().rev() {
@@ -93,7 +93,7 @@ pub(super) fn newest_checkpoint(disk: &dyn Disk, dir: &Path) -> Result<Newest, M
         match read_checkpoint(disk, &path)? {
             Ok(checkpoint) => return Ok((Some((id, checkpoint)), failure)),
             Err(source) => {
-                tracing::warn!(path = %path.display(), error = %source, "cannot read a metadata snapshot");
+                tracing::warn!(path = %path.display(), error = %source, "failed to read a metadata snapshot");
                 failure.get_or_insert(MetadataError::Snapshot { path, source });
             }
         }
@@ -101,7 +101,8 @@ pub(super) fn newest_checkpoint(disk: &dyn Disk, dir: &Path) -> Result<Newest, M
     Ok((None, failure))
 }
 
-/// A snapshot that is damaged is the caller's business; one that holds what is not known is nobody's.
+/// Reads a snapshot. Corruption is returned as the inner error, for the caller to handle. An unknown record
+/// is always fatal, and is returned as the outer error.
 pub(super) fn read_checkpoint(
     disk: &dyn Disk,
     path: &Path,

@@ -1,7 +1,8 @@
-//! How a broker asks to leave the ISRs of partitions that it cannot write.
+//! The request with which a broker leaves the ISRs of partitions that it cannot write to.
 //!
-//! Kafka has no request for that. This is an AlterPartition request with empty ISRs and epochs of -1, which no leader
-//! would send. A controller that does not know it, such as Kafka's, rejects each partition and changes nothing.
+//! Kafka has no API for this. Klamm sends an AlterPartition request with empty ISRs and epochs of -1, which
+//! no leader would send. A controller that does not support the extension, such as Kafka's, rejects each
+//! partition and changes nothing.
 
 use klamm_cluster::controller::{ApiError, BrokerIdentity};
 use klamm_protocol::error_code::ErrorCode;
@@ -12,7 +13,7 @@ use klamm_protocol::messages::alter_partition::{
 
 const NO_EPOCH: i32 = -1;
 
-/// The request by which `broker` withdraws from `partitions`.
+/// Builds the request with which `broker` leaves the ISRs of `partitions`.
 pub(crate) fn request(
     broker: BrokerIdentity,
     partitions: &[(TopicId, PartitionIndex)],
@@ -30,7 +31,8 @@ pub(crate) fn request(
     AlterPartitionRequest { broker_id: broker.node.0, broker_epoch: broker.epoch.0, topics: topics.collect() }
 }
 
-/// The partitions that `request` withdraws from, or `None` if it is an ordinary AlterPartition request.
+/// Returns the partitions that `request` withdraws from, or `None` if it is an ordinary AlterPartition
+/// request.
 pub(crate) fn partitions(request: &AlterPartitionRequest) -> Option<Vec<(TopicId, PartitionIndex)>> {
     let mut partitions = Vec::new();
     for topic in &request.topics {
@@ -45,7 +47,7 @@ pub(crate) fn partitions(request: &AlterPartitionRequest) -> Option<Vec<(TopicId
     (!partitions.is_empty()).then_some(partitions)
 }
 
-/// What the controller has responded. One that knows the request lists no partitions.
+/// Interprets the controller's response. A controller that supports the extension lists no partitions.
 pub(crate) fn result(response: &AlterPartitionResponse) -> Result<(), ApiError> {
     ErrorCode::check(response.error_code)?;
     if response.topics.is_empty() { Ok(()) } else { Err(ErrorCode::UnsupportedVersion.into()) }

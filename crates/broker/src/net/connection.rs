@@ -1,15 +1,20 @@
-//! One connection: reads, cuts frames, hands them to the handlers, sends answers in order, all that are ready
-//! together.
+//! A client connection. It reads from the socket, splits the input into frames and passes them to the
+//! handlers. Responses are sent in request order, and all that are ready are sent together.
 //!
-//! Only consecutive Produce requests overlap: what one read brought of them is handled
-//! as one group. Every other API, and a Produce that must be verified first, is a barrier that
-//! starts when all earlier requests have been answered and ends before the next begins, as
-//! Kafka handles one at a time.
+//! Only consecutive Produce requests overlap: those that arrive in one read are handled as a group. Every
+//! other request, and a Produce request that needs verification, is a barrier. A barrier starts after all
+//! earlier responses are ready, and ends before the next request starts, because Kafka handles one request at
+//! a time.
 //!
-//! **Invariants:** a turn handles at most [`TURN_FRAMES_MAX`] frames and sends at most [`TURN_SENT_BYTES_MAX`];
-//! nothing is read while [`SLOTS_MAX`](crate::request::slots::SLOTS_MAX) requests are under way or responses are queued faster
-//! than the peer takes them; nothing is handled while a quota has the client wait (KIP-219);
-//! the task ends with a reason.
+//! The connection works in turns, and yields to other tasks between them.
+//!
+//! **Invariants:**
+//!
+//! - A turn handles at most [`TURN_FRAMES_MAX`] frames and sends at most [`TURN_SENT_BYTES_MAX`] bytes.
+//! - Reading stops while [`SLOTS_MAX`](crate::request::slots::SLOTS_MAX) requests are in flight, or while
+//!   responses are queued faster than the peer reads them.
+//! - No request is handled while the client is throttled by a quota (KIP-219).
+//! - The task always ends with a [`CloseReason`].
 
 mod budget;
 mod waiting;
@@ -47,32 +52,34 @@ use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::waker::ProduceWaker;
 
-/// Frames handled before the connection sends and lets others run.
+/// The maximum number of frames that a connection handles before it sends and yields.
 const TURN_FRAMES_MAX: usize = 64;
-/// The same in time, for requests that are expensive to answer.
+/// The time limit of a turn in microseconds, which matters for expensive requests.
 const TURN_US_MAX: u64 = 2_000;
-/// Bytes read before the connection lets others run.
+/// The maximum number of bytes that a connection reads before it yields.
 const TURN_READ_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes sent before it does: a tenth of a millisecond. Less makes large fetches dearer.
+/// The maximum number of bytes that a connection sends before it yields. This takes a tenth of a millisecond.
+/// A lower limit makes large fetches more expensive.
 const TURN_SENT_BYTES_MAX: usize = 256 * 1024;
-/// The same where they are copied: what was read past the page cache.
+/// The send limit for data that has to be copied, such as records that were read with direct I/O.
 const TURN_COPIED_BYTES_MAX: usize = 64 * 1024;
-/// Bytes read ahead while a barrier is under way: enough to see the peer go.
+/// The number of bytes to read ahead while a barrier is running, which is enough to notice a disconnect.
 const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
-/// Queued response bytes above which nothing more is handled.
+/// No requests are handled while more than this many response bytes are queued.
 const OUT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Record bytes that wait behind appenders above which nothing more is handled: a slow disk
-/// reaches producers through TCP, also those that want no answer.
+/// No requests are handled while more than this many record bytes are queued for appending. A slow disk
+/// thereby applies TCP backpressure to producers, including those with acks=0.
 const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 type Answer = Pin<Box<dyn Future<Output = Handled> + Send>>;
 type Unpacking = Pin<Box<dyn Future<Output = Unpacked> + Send>>;
 
-/// What [`handlers::produce::collect_aside`] gave, and the part of the memory budget that it needed.
+/// The result of [`handlers::produce::collect_offloaded`], and the request's claim on the memory budget.
 type Unpacked = (ProduceGroup, Result<Collected, CloseReason>, MemoryClaim);
 
-/// Serves one connection until it ends. One without `permits` comes from this process, on behalf of `peer`.
+/// Serves a connection until it closes. A connection without `permits` comes from this process, on behalf of
+/// `peer`.
 pub(crate) async fn serve<H: Host>(
     broker: Arc<Broker<H>>,
     transport: H::Transport,
@@ -84,7 +91,8 @@ pub(crate) async fn serve<H: Host>(
     let client_software = Arc::default();
     let context = |session| {
         let mut context = ConnectionContext::new(broker.clone(), listener_name.clone(), session);
-        (context.client_port, context.client_software) = (peer.port(), Arc::clone(&client_software));
+        context.client_port = peer.port();
+        context.client_software = Arc::clone(&client_software);
         Arc::new(context)
     };
     let entrance = Entrance {
@@ -114,7 +122,8 @@ pub(crate) async fn serve<H: Host>(
     drop(permits);
 }
 
-/// Serves the lag monitor or the registry of this process, which has no login and takes no client's place.
+/// Serves this process's lag monitor or schema registry. The connection does not authenticate and does not
+/// count against the connection limits.
 pub(crate) async fn serve_within<H: Host>(
     principal: &str,
     broker: Arc<Broker<H>>,
@@ -187,45 +196,47 @@ struct Connection<H: Host> {
     out: OutQueue,
     slots: Slots<ParkedProduce, Response>,
     group: ProduceGroup,
-    /// What was appended this turn waits for rounds of these.
+    /// The log directories that must commit this turn's appends.
     uncommitted: Vec<Arc<DirState>>,
-    /// What waits until earlier requests have been answered.
+    /// A barrier request that waits until all earlier requests have completed.
     held: Option<Held>,
     barrier: Option<Answer>,
-    /// A large produce request that is being unpacked elsewhere; nothing behind it is handled before.
+    /// A large produce request that is being decompressed on the CPU pool. No later request is handled until
+    /// it finishes.
     unpacking: Option<Unpacking>,
-    /// The barrier is a fetch, which may wait for long.
+    /// Whether the running barrier is a fetch, which may wait for a long time.
     is_polling: bool,
-    /// The peer sends no more.
+    /// Whether the peer has closed its sending side.
     is_peer_gone: bool,
     last_activity: MonoMs,
-    /// Where it has logged in by SASL.
+    /// The SASL session, if the client authenticated with SASL.
     lease: Option<Box<Lease>>,
-    /// When this turn began: one look at the clock serves all that is read, handled and sent in it.
+    /// The start time of this turn. One clock reading serves everything that the turn reads, handles and
+    /// sends.
     turn_us: u64,
-    /// When the last response was ready.
+    /// The time at which the last response became ready.
     answered_us: u64,
     throttled_until: Option<MonoMs>,
     rare_events: RareEvents<Notice>,
-    /// Since when the memory budget has had no room.
+    /// The time since which the request memory budget has been exhausted.
     starved_since: Option<MonoMs>,
-    /// The request at the front, while it is only partly there and large.
+    /// Tracks the first buffered request while it is large and only partly received.
     unfinished: Option<UnfinishedRequest>,
-    /// Notified when that request has to go.
+    /// Notified when that request must give up its memory.
     dismissal: Arc<Dismissal>,
-    /// Its part of the memory for responses.
+    /// This connection's share of the response memory budget.
     holding: Holding,
-    /// How much of that the requests under way have reserved.
+    /// The part of that share that in-flight requests have reserved.
     reserved_bytes: usize,
     deferred: Option<Box<Deferred>>,
-    /// What is under way is answered, then the connection ends for this.
+    /// If set, the connection completes its in-flight requests and then closes for this reason.
     ending: Option<CloseReason>,
 }
 
-/// A request that is a barrier.
+/// A request that must not overlap with any other.
 enum Held {
     Frame(Frame),
-    /// With its part of the memory budget: it may wait for long, and has its records.
+    /// The request keeps its memory claim, because it holds its records and may wait for a long time.
     Produce(Box<UnverifiedProduce>, MemoryClaim),
 }
 
@@ -237,7 +248,7 @@ enum Event {
     MemoryRetry,
 }
 
-/// What seldom happens.
+/// An infrequent event.
 enum Notice {
     ThrottleTimer,
     IdleTimer,
@@ -251,7 +262,7 @@ impl<H: Host> Connection<H> {
         match self.turns().await {
             Ok(never) => match never {},
             Err(reason) => {
-                // What is ready goes out as far as the socket takes it without waiting.
+                // Send as much of the queued responses as the socket accepts without blocking.
                 let _ = self.transport.try_send(&mut self.out, usize::MAX);
                 reason
             }
@@ -262,7 +273,8 @@ impl<H: Host> Connection<H> {
         loop {
             self.turn_us = self.broker.host.mono_us();
             let read_bytes = self.read()?;
-            // Behind the read: who asks in the moment when its time is over is not idle.
+            // Handle timers after the read, so that a request that arrives right at the idle timeout keeps
+            // the connection open.
             while let Some(notice) = self.rare_events.take() {
                 match notice {
                     Notice::ThrottleTimer => self.on_throttle_timer(),
@@ -272,12 +284,12 @@ impl<H: Host> Connection<H> {
                     Notice::Stop => self.ending = Some(CloseReason::Stopping),
                 }
             }
-            // Before the frames: a held or unread one may wait for exactly these slots, and their
-            // wake is spent.
+            // Complete parked requests before handling frames. A waiting or unread frame may depend on these
+            // slots, and their wakeup has already been consumed.
             self.finish_parked()?;
             let handled = self.handle_frames();
             if handled.is_err() {
-                // What came whole before the bad frame is as good as ever.
+                // The requests before the invalid frame are still valid.
                 let _ = self.append_group();
             }
             self.send_ready();
@@ -285,7 +297,7 @@ impl<H: Host> Connection<H> {
             let is_full = self.flush()?;
             self.update_holding();
             self.context.account.note_work(&self.broker.host, self.turn_us);
-            // After all appends: one flush for what one read brought.
+            // Commit after all appends, so that the requests of one read share a flush.
             while let Some(dir) = self.uncommitted.pop() {
                 dir.commit(&self.broker.host).await;
             }
@@ -330,9 +342,10 @@ impl<H: Host> Connection<H> {
         }
     }
 
-    /// Reads what the socket holds, up to a turn's worth.
+    /// Reads from the socket, up to the limit for one turn.
     fn read(&mut self) -> Result<usize, CloseReason> {
-        // A turn may read more than it handles: what waits comes first, or it would be as much as the peer has.
+        // A turn can read more than it handles. Handle the buffered frames first, or the peer could grow the
+        // buffer without bound.
         if self.input.len() >= READ_AHEAD_BYTES_MAX && self.input.has_frame() {
             return Ok(0);
         }
@@ -345,7 +358,8 @@ impl<H: Host> Connection<H> {
             self.starved_since = None;
             let spare = room.capacity() - room.len();
             match self.transport.try_read(room) {
-                // What it sent before is handled: a producer with acks=0 may send and go.
+                // Buffered requests are still handled, because an acks=0 producer may disconnect right after
+                // sending.
                 Ok(0) => self.is_peer_gone = true,
                 Ok(count) => {
                     read_bytes += count;
@@ -370,13 +384,13 @@ impl<H: Host> Connection<H> {
             return false;
         }
         if self.is_blocked() || self.ending.is_some() {
-            // Enough to notice that the peer went; more would only be memory.
+            // Read only enough to notice a disconnect. Anything more would waste memory.
             return self.ending.is_none() && self.input.len() < READ_AHEAD_BYTES_MAX;
         }
         true
     }
 
-    /// No frame may be handled now.
+    /// Returns whether the connection must not handle another frame right now.
     fn is_blocked(&self) -> bool {
         self.barrier.is_some()
             || self.unpacking.is_some()
@@ -387,7 +401,8 @@ impl<H: Host> Connection<H> {
             || self.waker.queued_bytes() > QUEUED_BYTES_MAX
     }
 
-    /// Something that was read could be handled now: never sleep on it, nobody would wake us.
+    /// Returns whether a buffered request can be handled now. The task must not sleep in that case, because
+    /// nothing would wake it.
     fn has_more(&self) -> bool {
         if self.ending.is_some() || self.barrier.is_some() || self.unpacking.is_some() {
             return false;
@@ -406,11 +421,11 @@ impl<H: Host> Connection<H> {
         !self.has_request_under_way() && self.out.is_empty()
     }
 
-    /// Handles complete frames, up to a turn's worth.
+    /// Handles complete frames, up to the limit for one turn.
     fn handle_frames(&mut self) -> Result<(), CloseReason> {
         let mut handled_count = 0;
         if self.is_peer_gone && self.is_polling {
-            // Nobody hears what a long poll would find.
+            // Cancel the long poll, because the peer is no longer there to read its response.
             self.barrier = None;
         }
         if self.slots.is_empty()
@@ -432,7 +447,7 @@ impl<H: Host> Connection<H> {
                 let cx = Context::of(&self.context, &frame);
                 let whole = frame.clone();
                 let Some(collected) = handlers::produce::collect(&cx, &mut self.group, frame, slot)? else {
-                    // What came before it, first.
+                    // Append the batches of earlier requests first.
                     self.append_group()?;
                     self.unpack(cx, whole, slot);
                     break;
@@ -455,7 +470,7 @@ impl<H: Host> Connection<H> {
         self.append_group()
     }
 
-    /// Gives a produce request its slot, or back if it is a barrier.
+    /// Parks a produce request in its response slot, or returns it if it is a barrier.
     fn park(&mut self, collected: Collected, claim: &mut Option<MemoryClaim>) -> Option<Held> {
         match collected {
             Collected::Parked(parked) => {
@@ -475,7 +490,8 @@ impl<H: Host> Connection<H> {
     }
 
     fn unpack(&mut self, cx: Context<H>, frame: Frame, slot: u64) {
-        let (group, claim) = (std::mem::take(&mut self.group), self.input.take_claim());
+        let group = std::mem::take(&mut self.group);
+        let claim = self.input.take_claim();
         let collecting = handlers::produce::collect_aside(cx, group, frame, slot);
         self.unpacking = Some(Box::pin(async move {
             let (group, collected) = collecting.await;
@@ -483,9 +499,12 @@ impl<H: Host> Connection<H> {
         }));
     }
 
-    /// Reads a request's header and charges it; `None` if its login is over.
+    /// Parses a request's header and charges the request to the quotas. Returns `None` if the SASL session is
+    /// no longer valid.
     fn admit(&mut self, bytes: Bytes) -> Result<Option<Frame>, CloseReason> {
-        let (len_bytes, now, image) = (bytes.len() as u64, self.now(), self.broker.image.load());
+        let len_bytes = bytes.len() as u64;
+        let now = self.now();
+        let image = self.broker.image.load();
         let mut frame =
             Frame::parse(bytes, handlers::served(&self.broker), self.broker.config.response_bytes_max)?;
         if let Some(lease) = &self.lease
@@ -516,14 +535,14 @@ impl<H: Host> Connection<H> {
         handlers::produce::append(context, group, slots, waker, uncommitted)
     }
 
-    /// Starts a request that is a barrier.
+    /// Starts a barrier request.
     fn dispatch(&mut self, barrier: Held) -> Result<(), CloseReason> {
         self.is_polling =
             matches!(&barrier, Held::Frame(Frame { api: ApiKey::Fetch | ApiKey::ShareFetch, .. }));
         let handled = match barrier {
             Held::Frame(mut frame) => {
                 if frame.api == ApiKey::Fetch {
-                    // A fetch that has to wait counts for itself, with less.
+                    // A fetch that has to wait makes its own, smaller reservation.
                     self.reserved_bytes =
                         self.reserved_bytes.saturating_sub(std::mem::take(&mut frame.cost_bytes));
                 }
@@ -565,7 +584,7 @@ impl<H: Host> Connection<H> {
         }
     }
 
-    /// Puts the answers that other threads left into their slots.
+    /// Stores the append results from other threads in their response slots.
     fn finish_parked(&mut self) -> Result<(), CloseReason> {
         for completion in self.waker.take() {
             handlers::produce::complete(&self.context, &mut self.slots, completion)?;
@@ -574,7 +593,7 @@ impl<H: Host> Connection<H> {
         Ok(())
     }
 
-    /// Queues the responses that every earlier one has left before.
+    /// Queues the ready responses for sending, in request order.
     fn send_ready(&mut self) {
         let mut now_us = None;
         while let Some(response) = self.slots.pop_ready() {
@@ -594,12 +613,12 @@ impl<H: Host> Connection<H> {
         }
     }
 
-    /// Sends; true when the socket takes no more.
+    /// Writes queued responses to the socket. Returns `true` if the socket's buffer is full.
     fn flush(&mut self) -> Result<bool, CloseReason> {
         if self.out.is_empty() {
             return Ok(false);
         }
-        // A region of a file stands behind its response's header.
+        // A file region follows the header of its response, so check the first two parts.
         let is_from_file = self.out.parts().take(2).any(|part| matches!(part, OutPart::File(_)));
         let bytes_max = if is_from_file { TURN_SENT_BYTES_MAX } else { TURN_COPIED_BYTES_MAX };
         let sent = self
@@ -618,25 +637,25 @@ impl<H: Host> Connection<H> {
         let interest = Interest { read: self.may_read() && !is_starved, write: !self.out.is_empty() };
         let host = &self.broker.host;
         let retry = async { host.sleep_until(host.mono().plus_ms(RETRY_MS)).await };
-        // A fetch that has waited does all its work here, between two turns (L6).
+        // A fetch that had to wait does all its work here, between turns, so its time is charged here.
         let answer = std::future::poll_fn(|task| match &mut self.barrier {
             Some(barrier) => self.context.account.timed(host, || barrier.as_mut().poll(task)),
             None => Poll::Pending,
         });
         tokio::select! { biased;
-            answer = answer => Ok(Event::Answered(answer)),
-            unpacked = outcome(&mut self.unpacking) => Ok(Event::Unpacked(Box::new(unpacked))),
-            () = self.waker.woken() => Ok(Event::Woken),
-            ready = self.transport.ready(interest) => match ready {
-                Ok(()) => Ok(Event::Socket),
-                Err(error) => Err(CloseReason::Io(error.to_string())),
-            },
-            () = retry, if is_starved || self.deferred.is_some() => Ok(Event::MemoryRetry),
-        }
+        handled = answer => Ok(Event::Answered(handled)),
+                    unpacked = outcome(&mut self.unpacking) => Ok(Event::Unpacked(Box::new(unpacked))),
+                    () = self.waker.woken() => Ok(Event::Woken),
+                    ready = self.transport.ready(interest) => match ready {
+                        Ok(()) => Ok(Event::Socket),
+                        Err(error) => Err(CloseReason::Io(error.to_string())),
+                    },
+                    () = retry, if is_starved || self.deferred.is_some() => Ok(Event::MemoryRetry),
+                }
     }
 }
 
-/// What comes of something that may be under way; never, if it is not.
+/// Awaits the future if there is one, and otherwise never completes.
 async fn outcome<T>(of: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>) -> T {
     match of {
         Some(under_way) => under_way.await,

@@ -1,7 +1,6 @@
-//! The network side: listeners, connections, frames.
+//! The network layer: listeners, connections and request framing.
 //!
-//! A connection is one task. It deliberately knows no API: `handlers` decides what a
-//! frame means.
+//! Each connection is one task. It does not interpret requests, which is the job of `handlers`.
 
 pub(crate) mod connection;
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! What a controller's copy of the log is for, too: writing as its leader, and serving those who follow.
+//! The replica operations that only a controller needs: persisting election state, writing as the leader, and
+//! serving followers.
 
 use bytes::Bytes;
 use klamm_cluster::features::MetadataVersion;
@@ -17,14 +18,15 @@ use super::super::error::{MetadataError, io_error};
 use super::super::inspect::read_quorum_state;
 use super::Replica;
 
-/// One answer's records or part of a snapshot at most, whatever is asked for.
+/// The maximum size of the records or snapshot chunk in one response, regardless of the requested size.
 const ANSWER_BYTES_MAX: i32 = 8 << 20;
 
-/// Beside the log of a disk that has not joined its quorum yet. Kafka looks at no such file.
+/// The marker file of a disk that has not joined its quorum yet. It lies next to the log, and Kafka ignores
+/// it.
 const NOT_JOINED: &str = "not-joined";
 
 impl Replica {
-    /// What was persisted of elections; `None` for a directory without.
+    /// Reads the persisted election state. Returns `None` if the directory has none.
     pub(crate) fn election(&self) -> Result<Option<Election>, MetadataError> {
         let state = read_quorum_state(&*self.disk, &self.dir)?;
         Ok(state.map(|state| {
@@ -40,7 +42,7 @@ impl Replica {
         }))
     }
 
-    /// Writes down where elections stand, durably.
+    /// Durably writes the election state.
     pub(crate) fn persist(&self, election: &Election) -> Result<(), MetadataError> {
         let voters = self.voters.last();
         let form = match voters.filter(|voters| !voters.is_dynamic) {
@@ -66,7 +68,8 @@ impl Replica {
         })?)
     }
 
-    /// False from the first start on an empty disk until [`Replica::join`].
+    /// Returns `false` from the first start on an empty disk until [`Self::mark_joined`] is called. If
+    /// `is_new` is set, this creates the marker file.
     pub(crate) fn has_joined(&self, is_new: bool) -> Result<bool, MetadataError> {
         let path = self.dir.join(NOT_JOINED);
         if is_new {
@@ -74,18 +77,18 @@ impl Replica {
             written.map_err(|source| io_error("write", &path, source))?;
             return Ok(false);
         }
-        let exists = self.disk.exists(&path).map_err(|source| io_error("look at", &path, source))?;
+        let exists = self.disk.exists(&path).map_err(|source| io_error("stat", &path, source))?;
         Ok(!exists)
     }
 
-    /// This disk has all that a lost one may have had.
+    /// Records that this disk has caught up with everything that a lost predecessor may have stored.
     pub(crate) fn join(&self) -> Result<(), MetadataError> {
         let path = self.dir.join(NOT_JOINED);
         let removed = self.disk.remove_file(&path).and_then(|()| self.disk.sync_dir(&self.dir));
         Ok(removed.map_err(|source| io_error("remove", &path, source))?)
     }
 
-    /// Writes control records in the epoch that this node leads; the first ones open it.
+    /// Writes control records in the epoch that this node leads. The first such write starts the epoch.
     pub(crate) fn write_control(
         &mut self,
         epoch: LeaderEpoch,
@@ -99,8 +102,8 @@ impl Replica {
         self.append_as_leader(&batch.bytes, now)
     }
 
-    /// Writes decisions of this epoch's controller. They share one batch if they fit; otherwise each is one batch or a
-    /// metadata transaction. The last batch is not flushed.
+    /// Writes the records of the active controller's decisions. They share one batch if they fit. Otherwise
+    /// each decision becomes one batch or one metadata transaction. The last batch is not flushed.
     pub(crate) fn write(
         &mut self,
         epoch: LeaderEpoch,
@@ -119,19 +122,19 @@ impl Replica {
         Ok(())
     }
 
-    /// Flushes the previous batch first, so that a power cut can tear only the last one. Recovery can then treat an
-    /// invalid batch that is followed by a valid one as corruption.
+    /// Flushes the previous batch before appending, so that a power failure can tear only the last one.
+    /// Recovery can then treat an invalid batch that is followed by a valid one as corruption.
     fn append_as_leader(&mut self, batch: &Bytes, now: WallMs) -> Result<(), MetadataError> {
         self.flush()?;
         self.append(batch, now)
     }
 
-    /// Behind the last record.
+    /// Returns the log end offset.
     pub(crate) fn end(&self) -> Offset {
         self.log.view().limits().end.offset
     }
 
-    /// Whole batches from an offset on, committed or not.
+    /// Reads whole batches starting at `from`, whether or not they are committed.
     pub(crate) fn read(&self, from: Offset, bytes_max: i32) -> Result<Bytes, MetadataError> {
         let view = self.log.view();
         let end = view.limits().end;
@@ -146,7 +149,8 @@ impl Replica {
         Ok(Bytes::from(region.read().map_err(|source| io_error("read", &self.dir, source))?))
     }
 
-    /// The size of a snapshot, and its bytes from `position` on; `None` if it is not there.
+    /// Returns the size of a snapshot and a chunk starting at `position`, or `None` if the snapshot does not
+    /// exist.
     pub(crate) fn read_snapshot(
         &self,
         id: CheckpointId,
@@ -154,9 +158,9 @@ impl Replica {
         bytes_max: i32,
     ) -> Result<Option<(u64, Bytes)>, MetadataError> {
         let path = self.dir.join(id.file_name());
-        // What formatting left is for this quorum's leader alone.
+        // The snapshot at offset 0 comes from formatting, and only the local leader may use it.
         if id.end_offset == Offset(0)
-            || !self.disk.exists(&path).map_err(|source| io_error("look at", &path, source))?
+            || !self.disk.exists(&path).map_err(|source| io_error("stat", &path, source))?
         {
             return Ok(None);
         }

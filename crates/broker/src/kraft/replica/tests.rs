@@ -1,4 +1,4 @@
-//! The log of a follower: what is handed on, and what a power cut leaves.
+//! Tests of a follower's log: which batches it hands out, and what survives a power failure.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,7 @@ use super::*;
 const DIR: &str = "/metadata/__cluster_metadata-0";
 const NOW: WallMs = WallMs(1_000);
 
-/// What a leader wrote at each offset: the epoch, and the value that a setting gets there.
+/// The leader's log. Each offset has a leader epoch and the value that a config record sets.
 type LeaderLog = Vec<(i32, u32)>;
 
 fn record(value: u32) -> MetadataRecord {
@@ -30,10 +30,11 @@ fn record(value: u32) -> MetadataRecord {
     .into()
 }
 
-/// The records of `log` from an offset on, each a batch.
+/// Encodes the records of `log` from offset `from` on, with one batch per record.
 fn batches(log: &LeaderLog, from: usize) -> Bytes {
     let encode = |(at, (epoch, value)): (usize, &(i32, u32))| {
-        let (at, epoch) = (Offset(at as i64), LeaderEpoch(*epoch));
+        let at = Offset(at as i64);
+        let epoch = LeaderEpoch(*epoch);
         encode_records(at, epoch, NOW, MetadataVersion::LATEST, &[record(*value)]).unwrap()
     };
     log.iter().enumerate().skip(from).flat_map(encode).flat_map(|batch| batch.bytes).collect()
@@ -50,13 +51,13 @@ fn open(disk: Arc<MemoryDisk>) -> Result<(Replica, MetadataImage), MetadataError
     Replica::open(disk, DIR.into(), reserve, Some(Vec::new()), false, NOW)
 }
 
-/// Opens the log and follows `leader` to its end, which is committed.
+/// Opens the log and replicates all of `leader`, treating it as committed.
 fn follow(disk: Arc<MemoryDisk>, leader: &LeaderLog) -> Result<(Replica, Replay), MetadataError> {
     let (mut replica, image) = open(disk)?;
     let mut replay = Replay::from_image(image);
     loop {
         let facts = replica.facts();
-        // Of the epoch of the last record here, as the leader knows it.
+        // Find the leader's end offset for the epoch of the last local record.
         let end = leader.partition_point(|(epoch, _)| *epoch <= facts.last_epoch().0);
         let epoch = end.checked_sub(1).map_or(0, |last| leader[last].0);
         let to = facts.common_end(LeaderEpoch(epoch), Offset(end as i64));
@@ -68,24 +69,26 @@ fn follow(disk: Arc<MemoryDisk>, leader: &LeaderLog) -> Result<(Replica, Replay)
     let end = replica.facts().end.0 as usize;
     replica.change(Change::Append(batches(leader, end)), NOW)?;
     for batch in replica.take_committed(Offset(leader.len() as i64)) {
-        let BatchContent::Records(records) = &batch.content else { panic!("only records were sent") };
+        let BatchContent::Records(records) = &batch.content else {
+            panic!("the test sends no control batches")
+        };
         records.iter().for_each(|(at, record)| replay.apply(*at, record));
     }
     Ok((replica, replay))
 }
 
-/// A history with a truncation, a snapshot of its own and one that it fetches.
+/// Runs a scenario with a truncation, a local snapshot and a fetched snapshot.
 fn history(disk: &Arc<MemoryDisk>) -> Result<(), MetadataError> {
     let (mut replica, replay) = follow(disk.clone(), &first())?;
     replica.write_snapshot(replay.image(), NOW, NOW)?;
     replica.change(Change::Append(batches(&vec![(1, 11), (1, 12), (1, 13), (1, 66)], 3)), NOW)?;
     replica.change(Change::Truncate(Offset(3)), NOW)?;
     replica.change(Change::Append(batches(&last()[..4].to_vec(), 3)), NOW)?;
-    // What another node has written for the first five.
+    // Another node writes a snapshot of the first five records.
     let other = Arc::new(MemoryDisk::new());
     let (mut writer, replay) = follow(other.clone(), &last()[..5].to_vec())?;
     writer.write_snapshot(replay.image(), NOW, NOW)?;
-    let id = writer.facts().snapshot.expect("just written");
+    let id = writer.facts().snapshot.expect("a snapshot was just written");
     let file = Bytes::from(other.read_file(&Path::new(DIR).join(id.file_name()), 1 << 20).unwrap());
     let half = file.len() / 2;
     for (position, bytes, is_last) in
@@ -106,7 +109,7 @@ fn last() -> LeaderLog {
 }
 
 #[test]
-fn only_what_is_committed_is_handed_on() {
+fn only_committed_batches_are_handed_out() {
     let disk = Arc::new(MemoryDisk::new());
     let (mut replica, _) = open(disk.clone()).unwrap();
     replica.change(Change::Append(batches(&last(), 0)), NOW).unwrap();
@@ -118,7 +121,7 @@ fn only_what_is_committed_is_handed_on() {
     assert_eq!(handed(&mut replica, 9), [2, 3, 4]);
     assert_eq!(replica.facts().end, Offset(5));
     assert_eq!(replica.facts().last_epoch(), LeaderEpoch(2));
-    // Which of it was committed, a start does not know.
+    // After a restart, the replica does not know which batches were committed.
     replica.close().unwrap();
     let (mut replica, image) = open(disk).unwrap();
     assert_eq!(image.next_offset(), Offset(0));
@@ -126,7 +129,7 @@ fn only_what_is_committed_is_handed_on() {
 }
 
 #[test]
-fn q23_a_power_cut_at_any_step_leaves_a_log_that_catches_up() {
+fn the_log_catches_up_after_power_loss_at_any_step() {
     let whole = Arc::new(MemoryDisk::new());
     history(&whole).unwrap();
     let steps = whole.steps_done();
@@ -147,7 +150,7 @@ fn q23_a_power_cut_at_any_step_leaves_a_log_that_catches_up() {
 }
 
 #[test]
-fn a_full_disk_takes_the_rest_once_there_is_room() {
+fn appends_resume_once_a_full_disk_has_space() {
     let disk = Arc::new(MemoryDisk::new());
     let (mut replica, _) = follow(disk.clone(), &first()).unwrap();
     disk.set_capacity_bytes(Some(disk.used_bytes()));
@@ -161,7 +164,7 @@ fn a_full_disk_takes_the_rest_once_there_is_room() {
 }
 
 #[test]
-fn q22_who_is_a_little_behind_a_snapshot_goes_on_with_records() {
+fn a_follower_slightly_behind_the_snapshot_continues_with_records() {
     let disk = Arc::new(MemoryDisk::new());
     let (mut replica, replay) = follow(disk.clone(), &last()).unwrap();
     replica.write_snapshot(replay.image(), NOW, NOW).unwrap();
@@ -172,8 +175,9 @@ fn q22_who_is_a_little_behind_a_snapshot_goes_on_with_records() {
 }
 
 #[test]
-fn q23_a_longer_log_that_a_fetched_snapshot_replaced_does_not_outlive_a_crash() {
-    let (disk, other) = (Arc::new(MemoryDisk::new()), Arc::new(MemoryDisk::new()));
+fn a_longer_log_replaced_by_a_fetched_snapshot_is_discarded_after_a_crash() {
+    let disk = Arc::new(MemoryDisk::new());
+    let other = Arc::new(MemoryDisk::new());
     follow(disk.clone(), &vec![(1, 11); 9]).unwrap().0.close().unwrap();
     let (mut writer, replay) = follow(other.clone(), &last()).unwrap();
     writer.write_snapshot(replay.image(), NOW, NOW).unwrap();
@@ -184,7 +188,7 @@ fn q23_a_longer_log_that_a_fetched_snapshot_replaced_does_not_outlive_a_crash() 
 }
 
 #[test]
-fn q24_a_controller_without_the_snapshot_before_its_log_does_not_start() {
+fn a_controller_does_not_start_without_the_snapshot_that_precedes_its_log() {
     let disk = Arc::new(MemoryDisk::new());
     history(&disk).unwrap();
     disk.remove_file(&Path::new(DIR).join("00000000000000000005-0000000002.checkpoint")).unwrap();

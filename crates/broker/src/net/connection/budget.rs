@@ -1,7 +1,7 @@
-//! A connection's part of the memory for responses (docs/adr/0028-response-budget.md).
+//! A connection's share of the response memory budget (see `docs/adr/0028-response-budget.md`).
 //!
-//! A large request reserves its estimated cost before it is handled, and waits while that is not granted. Responses that the
-//! peer has not read yet are recorded afterwards.
+//! A large request reserves its estimated cost before it is handled, and waits until the reservation is
+//! granted. Responses that the peer has not read yet are charged afterwards.
 
 use klamm_host::{Host, OutPart};
 use klamm_protocol::time::MonoMs;
@@ -10,14 +10,15 @@ use super::{Connection, Notice};
 use crate::request::limits::{FREE_BYTES, PATIENCE_MS};
 use crate::request::{CloseReason, Frame};
 
-/// A request that waits for memory. Nothing more is read meanwhile, and its bytes stay in the budget for requests.
+/// A request that is waiting for response memory. The connection stops reading in the meantime, and the
+/// request's bytes remain charged to the request budget.
 pub(super) struct Deferred {
     frame: Frame,
     since: MonoMs,
 }
 
 impl<H: Host> Connection<H> {
-    /// The next request that may be handled now, with its cost reserved.
+    /// Returns the next request that can be handled now, with its cost reserved.
     #[inline]
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, CloseReason> {
         if let Some(deferred) = self.deferred.take() {
@@ -45,13 +46,14 @@ impl<H: Host> Connection<H> {
         Some(frame)
     }
 
-    /// Gives back what answered requests had reserved, and records the responses that wait in memory.
+    /// Releases the reservations of completed requests, and charges the unsent responses that are held in
+    /// memory.
     pub(super) fn update_holding(&mut self) {
         if self.holding.amount() == 0 && self.out.bytes() <= FREE_BYTES {
             return;
         }
         if !self.has_request_under_way() {
-            // An abandoned long poll has no response.
+            // A cancelled long poll has no response that would release its reservation.
             self.reserved_bytes = 0;
         }
         let in_memory = |part: &OutPart| if let OutPart::Bytes(bytes) = part { bytes.len() } else { 0 };

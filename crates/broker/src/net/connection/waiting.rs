@@ -1,4 +1,4 @@
-//! A connection that does not go on: it is throttled, idle, or holds memory that others need.
+//! Handles stalled connections: those that are throttled, idle, or hold memory that other connections need.
 
 use klamm_host::Host;
 use klamm_protocol::time::MonoMs;
@@ -8,11 +8,13 @@ use crate::request::CloseReason;
 use crate::request::limits::PATIENCE_MS;
 use crate::request::limits::unfinished::UnfinishedRequest;
 
-/// How often a throttled one looks whether the quotas have changed: a mistyped rate would else hold it for an hour.
+/// How often a throttled connection checks whether the quotas have changed. Without this, a mistyped rate
+/// could block it for an hour.
 const QUOTAS_LOOK_MS: u64 = 1_000;
 
 impl<H: Host> Connection<H> {
-    /// What is under way is answered, and tells the time; what comes behind it waits, mostly in TCP (L4).
+    /// Throttles the connection for `ms` milliseconds. In-flight requests complete and report the throttle
+    /// time. Later requests wait, mostly in the TCP buffers.
     pub(super) fn throttle(&mut self, from: MonoMs, ms: u32) {
         let until = from.plus_ms(ms.into());
         if ms == 0 || self.throttled_until >= Some(until) {
@@ -21,7 +23,7 @@ impl<H: Host> Connection<H> {
         self.lease.iter_mut().for_each(|lease| lease.note_throttle(ms));
         if self.throttled_until.replace(until).is_none() {
             self.set_throttle_timer(until);
-            // This turn has had its look.
+            // This turn has already polled the rare events, so schedule another one to poll the new timer.
             self.waker.wake();
         }
     }
@@ -34,8 +36,11 @@ impl<H: Host> Connection<H> {
             {
                 self.set_throttle_timer(until)
             }
-            // What is owed under a quota that has stayed, the next request pays.
-            _ => (self.throttled_until, self.last_activity) = (None, self.now()),
+            // If the client is still over an unchanged quota, its next request is throttled again.
+            _ => {
+                self.throttled_until = None;
+                self.last_activity = self.now();
+            }
         }
     }
 
@@ -47,13 +52,14 @@ impl<H: Host> Connection<H> {
         });
     }
 
-    /// A peer that begins large requests and sends no more, or is far over its quota, would else
-    /// keep the memory from everybody.
+    /// Registers a large unfinished request, so that it can be dismissed when memory is short. Otherwise a
+    /// peer that starts large requests and stops sending, or that is far over its quota, would keep the
+    /// memory from all other connections.
     pub(super) fn note_unfinished(&mut self) {
         let holds_much = match self.throttled_until {
             _ if self.deferred.is_some() => self.input.has_large_claim(),
             Some(_) => self.input.shrink(),
-            // While nothing is read, its peer cannot be slow.
+            // The peer is not at fault while the connection is not reading.
             None => !self.is_blocked() && self.input.is_large_and_unfinished(),
         };
         if !holds_much {
@@ -77,7 +83,7 @@ impl<H: Host> Connection<H> {
         if self.unfinished.as_ref().is_some_and(UnfinishedRequest::has_to_go) {
             return Err(CloseReason::Slowest);
         }
-        // It came to its end in that moment.
+        // The request completed just as it was dismissed.
         self.await_dismissal();
         Ok(())
     }
@@ -93,7 +99,7 @@ impl<H: Host> Connection<H> {
     pub(super) fn on_timer(&mut self) -> Result<(), CloseReason> {
         let now = self.broker.host.mono();
         let idle_ms_max = self.broker.config.idle_ms_max();
-        // A long poll under way is not idleness.
+        // A connection with a request in flight, such as a long poll, is not idle.
         let is_waiting = self.barrier.is_some()
             || self.unpacking.is_some()
             || !self.slots.is_empty()
