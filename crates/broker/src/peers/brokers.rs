@@ -1,4 +1,4 @@
-//! Asks the other brokers of the cluster, over connections that are kept.
+//! Sends requests to the other brokers of the cluster over pooled connections.
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
@@ -10,10 +10,10 @@ use crate::peers::connection::{IdlePeers, Peer, PeerError};
 use crate::security::Caller;
 use klamm_host::Host;
 
-/// The others.
+/// A client for the other brokers of the cluster.
 pub(crate) struct Brokers<H: Host> {
     host: H,
-    /// By which they are reached.
+    /// The name of the inter-broker listener.
     listener: String,
     caller: Caller,
     /// `request.timeout.ms`.
@@ -33,7 +33,7 @@ impl<H: Host> Brokers<H> {
         Self { host, listener, caller, answer_timeout_ms, idle: IdlePeers::default() }
     }
 
-    /// A connection to `node`, for who asks it all the time.
+    /// Opens a dedicated connection to `node`, for a caller that sends requests continuously.
     pub(crate) async fn connect(
         &self,
         image: &MetadataImage,
@@ -43,7 +43,7 @@ impl<H: Host> Brokers<H> {
         Peer::connect(&self.host, &host, port, &self.caller).await
     }
 
-    /// The answer of `node`; NETWORK_EXCEPTION if there is none.
+    /// Sends `request` to `node`. Returns `NETWORK_EXCEPTION` if no response arrives.
     pub(crate) async fn ask<R: Request>(
         &self,
         image: &MetadataImage,
@@ -54,8 +54,8 @@ impl<H: Host> Brokers<H> {
         self.exchange(image, node, request, version_min, |_| true).await
     }
 
-    /// The same for records. Quotas count for them, and a connection that is throttled is not kept: markers of transactions
-    /// would wait for it.
+    /// Sends a Produce request to `node`. Quotas apply to these requests, so a throttled connection is not
+    /// returned to the pool, where it would delay transaction markers.
     pub(crate) async fn produce(
         &self,
         image: &MetadataImage,
@@ -75,7 +75,7 @@ impl<H: Host> Brokers<H> {
     ) -> Result<R::Response, ErrorCode> {
         let asking = async {
             let place = self.place(image, node)?;
-            // One that was kept may have ended meanwhile.
+            // A pooled connection may have been closed since its last use.
             if let Some(kept) = self.idle.take(&place)
                 && let Ok((peer, answer)) = kept.ask(request, version_min).await
             {
@@ -86,11 +86,11 @@ impl<H: Host> Brokers<H> {
             Ok::<_, PeerError>((place, peer, answer))
         };
         let answered = tokio::select! { biased;
-            answered = asking => answered,
-            () = self.host.sleep_until(self.host.mono().plus_ms(self.answer_timeout_ms)) => {
-                Err(PeerError::Io(std::io::ErrorKind::TimedOut.into()))
-            }
-        };
+        result = asking => result,
+                    () = self.host.sleep_until(self.host.mono().plus_ms(self.answer_timeout_ms)) => {
+                        Err(PeerError::Io(std::io::ErrorKind::TimedOut.into()))
+                    }
+                };
         match answered {
             Ok((place, peer, answer)) => {
                 if keeps_connection(&answer) {
@@ -99,7 +99,7 @@ impl<H: Host> Brokers<H> {
                 Ok(answer)
             }
             Err(error) => {
-                tracing::debug!(%node, %error, "another broker does not answer");
+                tracing::debug!(%node, %error, "request to another broker failed");
                 Err(ErrorCode::NetworkException)
             }
         }

@@ -1,7 +1,9 @@
-//! A connection to another node: one request at a time, in the newest version that both know.
+//! A connection to another node. It carries one request at a time, in the newest version that both sides
+//! support.
 //!
-//! **Invariant:** a connection on which an answer is missing is not used again, since the next one would pass for it:
-//! [`Peer::ask`] takes the connection, and gives it back with the answer.
+//! **Invariant:** a connection with an outstanding response is never reused, because that response would be
+//! mistaken for the next one. To enforce this, [`Peer::send`] consumes the connection and returns it only
+//! with the response.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,60 +25,63 @@ use klamm_security::sasl::{Login, Mechanism};
 use crate::request::framing::{read_frame, send_all};
 use crate::security::{Caller, Channel};
 
-/// What every node since Kafka 2.4 answers.
+/// The ApiVersions version that every node since Kafka 2.4 supports.
 const API_VERSIONS_VERSION: i16 = 3;
-/// Of SaslHandshake and SaslAuthenticate, since Kafka 2.2.
+/// The version of SaslHandshake and SaslAuthenticate that every node since Kafka 2.2 supports.
 const SASL_VERSION: i16 = 1;
-/// The largest answer: a few batches of the largest size, or a part of a snapshot.
+/// The maximum size of a response: a few batches of the largest size, or one chunk of a snapshot.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Connections that are kept.
+/// The maximum number of pooled connections.
 const IDLE_PEERS_MAX: usize = 16;
 
-/// Why there is no answer.
+/// The reason why a request to another node got no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
-    /// The connection, or who made it, failed.
+    /// Connecting, reading or writing failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The other side closed it, or announced an answer of a size that none has.
+    /// The peer closed the connection, or announced a response with an invalid size.
     #[error("the connection was closed")]
     Closed,
-    /// This node is not let in.
-    #[error("cannot log in: {0}; this node's sasl.jaas.config must name a user whom the other one has")]
+    /// This node could not authenticate with the peer.
+    #[error(
+        "authentication failed: {0}; this node's sasl.jaas.config must specify a user that the other node \
+         knows"
+    )]
     Login(String),
-    /// It took too long.
-    #[error("it does not answer")]
+    /// The request timed out.
+    #[error("the request timed out")]
     Silent,
-    /// No version of the API is known to both.
-    #[error("it does not serve {api:?} in a version that is known here")]
+    /// The two nodes have no version of the API in common.
+    #[error("the node does not support any version of {api:?} that this node supports")]
     NoCommonVersion {
         /// The API.
         api: ApiKey,
     },
-    /// It cannot be reached at all.
-    #[error("it has no listener {name}, which inter.broker.listener.name names here")]
+    /// The peer does not advertise the inter-broker listener.
+    #[error("the node has no listener {name}, which is this node's inter.broker.listener.name")]
     NoListener {
         /// The listener.
         name: String,
     },
-    /// What came is no answer.
-    #[error("its answer is malformed: {0}")]
+    /// The response could not be decoded.
+    #[error("the response is malformed: {0}")]
     Malformed(#[from] DecodeError),
-    /// An answer to something else.
-    #[error("what it sends is no answer")]
+    /// The response does not belong to the request.
+    #[error("the response does not match the request")]
     NoAnswer,
-    /// A request that its version cannot carry.
+    /// The request cannot be encoded in the negotiated version.
     #[error(transparent)]
     Unsendable(#[from] EncodeError),
 }
 
-/// The least and the greatest version of each API, by its key.
+/// The minimum and maximum version of each API, by API key.
 pub(crate) type ServedVersions = BTreeMap<i16, (i16, i16)>;
 
-/// Where a node listens.
+/// The host and port at which a node listens.
 pub(crate) type Place = (String, u16);
 
-/// Connections that wait for the next question.
+/// A pool of idle connections.
 pub(crate) struct IdlePeers<T>(Mutex<Vec<(Place, Peer<T>)>>);
 
 impl<T> Default for IdlePeers<T> {
@@ -86,16 +91,16 @@ impl<T> Default for IdlePeers<T> {
 }
 
 impl<T> IdlePeers<T> {
-    /// One to `place`, if there is any.
+    /// Takes a connection to `address` from the pool, if there is one.
     pub(crate) fn take(&self, place: &Place) -> Option<Peer<T>> {
-        let mut idle = self.0.lock().expect("nothing panics in here");
+        let mut idle = self.0.lock().expect("no code panics while holding this lock");
         let at = idle.iter().position(|(of, _)| of == place)?;
         Some(idle.remove(at).1)
     }
 
-    /// Keeps a connection; the oldest goes if there are too many.
+    /// Adds a connection to the pool. If the pool is full, the oldest connection is dropped.
     pub(crate) fn keep(&self, place: Place, peer: Peer<T>) {
-        let mut idle = self.0.lock().expect("nothing panics in here");
+        let mut idle = self.0.lock().expect("no code panics while holding this lock");
         if idle.len() == IDLE_PEERS_MAX {
             idle.remove(0);
         }
@@ -103,24 +108,25 @@ impl<T> IdlePeers<T> {
     }
 }
 
-/// The connection.
+/// An authenticated connection to another node.
 pub(crate) struct Peer<T> {
     transport: Channel<T>,
     client_id: String,
-    /// What the other side serves.
+    /// The API versions that the peer supports.
     versions: ServedVersions,
-    /// Its features: those that it supports, each with the finalized level.
+    /// The features that the peer supports, each with its finalized level.
     features: BTreeMap<String, i16>,
     correlation_id: i32,
     input: BytesMut,
-    /// Where the login ends: when to log in again (KIP-368), and by what.
+    /// If the SASL session expires: when to re-authenticate (KIP-368), and the client to do it with.
     renewal: Option<(MonoMs, Box<dyn Prover>)>,
 }
 
-/// What a login needs of a host and a caller, for a connection that does not know its host's type.
+/// The parts of a `Host` and a `Caller` that SASL authentication needs, for a connection that does not know
+/// its host's type.
 trait Prover: Send + Sync {
     fn now(&self) -> MonoMs;
-    /// The login in force, with its first token.
+    /// Returns the current credentials and the first SASL message.
     fn first(&self) -> Option<(Login, String)>;
     fn second(&self, login: Login, first: String, answer: Bytes) -> BoxFuture<'_, Option<(String, String)>>;
 }
@@ -139,7 +145,7 @@ impl<H: Host> Prover for (H, Caller) {
     }
 }
 
-/// What `work` with another node gives, unless it takes longer than `ms_max`.
+/// Runs `work` against another node, and fails with [`PeerError::TimedOut`] after `timeout_ms`.
 pub(crate) async fn within<H: Host, A>(
     host: &H,
     ms_max: u64,
@@ -152,12 +158,12 @@ pub(crate) async fn within<H: Host, A>(
 }
 
 impl<T: Transport> Peer<T> {
-    /// The connection, logged in, for who speaks on it by itself.
+    /// Returns the authenticated channel, for a caller that sends its own frames.
     pub(crate) fn into_transport(self) -> Channel<T> {
         self.transport
     }
 
-    /// Connects, asks for the versions that are served, and logs in.
+    /// Connects, fetches the supported API versions, and authenticates.
     pub(crate) async fn connect<H: Host<Transport = T>>(
         host: &H,
         name: &str,
@@ -204,7 +210,7 @@ impl<T: Transport> Peer<T> {
             self.ask_in(&SaslHandshakeRequest { mechanism: mechanism.name().into() }, SASL_VERSION).await?;
         if agreed.error_code != ErrorCode::None.code() {
             return Err(PeerError::Login(format!(
-                "it does not serve {}, but {:?}",
+                "the node does not support {}, only {:?}",
                 mechanism.name(),
                 agreed.mechanisms
             )));
@@ -215,7 +221,9 @@ impl<T: Transport> Peer<T> {
                 prover.second(login, first, answer.auth_bytes).await.ok_or(PeerError::NoAnswer)?;
             answer = self.send_token(token).await?;
             if answer.auth_bytes != expected {
-                return Err(PeerError::Login("it does not know the password".to_owned()));
+                return Err(PeerError::Login(
+                    "the node could not prove that it knows the password".to_owned(),
+                ));
             }
         }
         let session_ms = u64::try_from(answer.session_lifetime_ms).ok().filter(|ms| *ms > 0);
@@ -232,17 +240,18 @@ impl<T: Transport> Peer<T> {
         Ok(answer)
     }
 
-    /// What the other side serves.
+    /// Returns the API versions that the peer supports.
     pub(crate) fn versions(&self) -> &ServedVersions {
         &self.versions
     }
 
-    /// The level of a feature on the other side; `None` if it says nothing of it.
+    /// Returns the peer's level of a feature, or `None` if the peer does not report the feature.
     pub(crate) fn feature_level(&self, name: &str) -> Option<i16> {
         self.features.get(name).copied()
     }
 
-    /// The answer to `request`, in the newest version from `version_min` on.
+    /// Sends `request` in the newest common version, which must be at least `version_min`, and returns the
+    /// response.
     pub(crate) async fn ask<R: Request>(
         mut self,
         request: &R,
@@ -262,7 +271,7 @@ impl<T: Transport> Peer<T> {
         Ok((self, response))
     }
 
-    /// The response to `request` in exactly this version, for tests that act as older clients.
+    /// Sends `request` in exactly this version, for tests that act as older clients.
     #[cfg(test)]
     pub(crate) async fn ask_in_version<R: Request>(
         mut self,

@@ -1,12 +1,14 @@
-//! Copies partitions from the brokers that lead them: one task and one connection for each.
+//! The replica fetchers, which copy partitions from their leaders with one task and one connection per
+//! leader.
 //!
-//! What is copied to a topic whose records count once they are flushed is flushed before the next fetch, so that the offset
-//! which the leader hears is a durable one. One round does that for all partitions of an answer.
+//! For a topic whose records are committed only once they are flushed, the fetcher flushes before the next
+//! fetch, so the offset that it reports to the leader is durable. One flush round covers all partitions of a
+//! response.
 //!
-//! A partition in a full directory is not fetched, because a fetch would bring it back into the ISR. It only follows its
-//! leader's log start offset, so that deleting records frees space here, too.
+//! A partition in a full directory is not fetched, because a fetch would bring it back into the ISR. It only
+//! follows its leader's log start offset, so that deleting records frees space on this broker too.
 //!
-//! **Invariant:** what goes wrong with one partition holds up no other.
+//! **Invariant:** a failure in one partition does not delay any other.
 
 mod offsets;
 
@@ -37,10 +39,10 @@ use klamm_storage::shared::{Key, Partitions};
 
 /// The first version with topic ids.
 const FETCH_VERSION_MIN: i16 = 13;
-/// A leader that has not heard yet that it is one is asked again after this.
+/// The retry delay when the leader has not yet learned that it leads the partition.
 const EARLY_MS: u64 = 20;
 
-/// Runs until the broker stops: a task for each leader.
+/// Spawns one fetcher task for each leader, until the broker stops.
 pub(crate) async fn run<H: Host>(
     broker: Arc<Broker<H>>,
     identity: BrokerIdentity,
@@ -50,26 +52,27 @@ pub(crate) async fn run<H: Host>(
     loop {
         let changed = broker.shared.changed();
         for leader in broker.shared.leaders() {
-            if !running.lock().expect("nothing panics in here").insert(leader) {
+            if !running.lock().expect("no code panics while holding this lock").insert(leader) {
                 continue;
             }
             let fetcher = Fetcher::new(broker.clone(), identity, leader);
-            let (stopped, running) = (stop.clone(), running.clone());
+            let stopped = stop.clone();
+            let running = running.clone();
             broker.host.spawn("replica fetcher", async move {
                 fetcher.run(stopped).await;
-                running.lock().expect("nothing panics in here").remove(&leader);
+                running.lock().expect("no code panics while holding this lock").remove(&leader);
             });
         }
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = changed => {}
-            // One that ended in the moment when it got something new is started again.
+            // Restart any fetcher that exited just as it was assigned a new partition.
             () = broker.host.sleep_until(broker.host.mono().plus_ms(1_000)) => {}
         }
     }
 }
 
-/// What is asked of a partition.
+/// The state of one partition that a Fetch request reports to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Want {
     asked: Asked,
@@ -86,11 +89,11 @@ impl Want {
     }
 }
 
-/// What became of a partition in an answer.
+/// The outcome for one partition in a Fetch response.
 enum Done {
-    /// It goes on at once.
+    /// Fetch the partition again immediately.
     Fine,
-    /// Not before a while; with what went wrong, if that is more than another leader.
+    /// Back off before the next fetch. Contains the error, unless the cause is only a leadership change.
     Pause(Option<String>),
 }
 
@@ -100,13 +103,13 @@ struct Fetcher<H: Host> {
     leader: NodeId,
     peer: Option<Peer<H::Transport>>,
     session: Session<Key, Want>,
-    /// Partitions that are not asked for until then, unless they have another leader's epoch.
+    /// Partitions that are not fetched until the given time, unless their leader epoch changes first.
     pauses: BTreeMap<Key, (LeaderEpoch, MonoMs)>,
     backoff_ms: u64,
     has_complained: bool,
-    /// Partitions whose trouble was told.
+    /// Partitions whose failure has already been logged.
     troubled: BTreeSet<Key>,
-    /// When the partitions in full directories next ask for their leader's log start offset.
+    /// When the partitions in full directories next request their leader's log start offset.
     next_start_check: MonoMs,
 }
 
@@ -127,7 +130,7 @@ impl<H: Host> Fetcher<H> {
         }
     }
 
-    /// Until nothing is copied from this leader.
+    /// Runs until this broker no longer follows any partition of this leader.
     async fn run(mut self, mut stop: watch::Receiver<bool>) {
         loop {
             let partitions = self.broker.shared.copied_from(self.leader);
@@ -135,7 +138,8 @@ impl<H: Host> Fetcher<H> {
                 return;
             }
             let round = async {
-                // Also what this broker wrote as their leader, which no flush may have covered yet.
+                // This includes records that this broker wrote as leader, which no flush may have covered
+                // yet.
                 let host = &self.broker.host;
                 let unflushed = partitions.values().filter(|partition| partition.owes_flush());
                 join_all(unflushed.map(|partition| partition.flushed(host))).await;
@@ -150,7 +154,8 @@ impl<H: Host> Fetcher<H> {
                 let news = self.broker.clone().led_anew(self.leader, &partitions, &wanted);
                 let response = tokio::select! { biased;
                     response = self.fetch(&wanted) => response,
-                    // The answer may wait for long, and these are needed for acknowledgements.
+                    // Abandon the fetch, because it may wait for a long time while acknowledgements depend on
+                    // these partitions.
                     () = news => {
                         self.peer = None;
                         self.session.reset();
@@ -166,7 +171,7 @@ impl<H: Host> Fetcher<H> {
                         self.peer = None;
                         self.session.reset();
                         if !std::mem::replace(&mut self.has_complained, true) {
-                            tracing::warn!(leader = %self.leader, %error, "cannot copy the partitions of their leader, and tries again");
+                            tracing::warn!(leader = %self.leader, %error, "failed to fetch from the leader; retrying");
                         }
                         self.pause().await;
                     }
@@ -187,7 +192,8 @@ impl<H: Host> Fetcher<H> {
         }
     }
 
-    /// How long it is until a partition's pause ends: acknowledgements may wait for it.
+    /// Returns the time until the first partition's pause ends. Acknowledgements may be waiting for that
+    /// partition.
     fn next_due_ms(&self) -> u64 {
         let now = self.broker.host.mono();
         self.pauses.values().map(|(_, until)| until.since_ms(now)).min().unwrap_or(u64::MAX)
@@ -216,7 +222,7 @@ impl<H: Host> Fetcher<H> {
         let response = self.ask(&request, FETCH_VERSION_MIN).await?;
         match ErrorCode::of(response.error_code) {
             ErrorCode::None => self.session.answered(response.session_id),
-            // R13: it has forgotten what it was told, or never knew.
+            // The leader has evicted the session, or never had it.
             ErrorCode::FetchSessionIdNotFound
             | ErrorCode::InvalidFetchSessionEpoch
             | ErrorCode::FetchSessionTopicIdError => self.session.reset(),
@@ -233,7 +239,9 @@ impl<H: Host> Fetcher<H> {
         let timeout_ms = layers.integer("replica.socket.timeout.ms").unwrap_or(0);
 
         drop(layers);
-        let (known, broker, leader) = (self.peer.take(), self.broker.clone(), self.leader);
+        let known = self.peer.take();
+        let broker = self.broker.clone();
+        let leader = self.leader;
         let asking = async {
             let peer = match known {
                 Some(peer) => peer,
@@ -267,14 +275,14 @@ impl<H: Host> Fetcher<H> {
                 partition_max_bytes,
                 ..Default::default()
             };
-            topics.last_mut().expect("there is one").partitions.push(partition);
+            topics.last_mut().expect("a topic was pushed above").partitions.push(partition);
         }
         let mut forgotten: Vec<ForgottenTopic> = Vec::new();
         for (topic, index) in session.forgotten {
             if forgotten.last().is_none_or(|last| last.topic_id != topic.0) {
                 forgotten.push(ForgottenTopic { topic_id: topic.0, ..Default::default() });
             }
-            forgotten.last_mut().expect("there is one").partitions.push(index.0);
+            forgotten.last_mut().expect("a topic was pushed above").partitions.push(index.0);
         }
         FetchRequest {
             replica_state: ReplicaState {
@@ -319,7 +327,7 @@ impl<H: Host> Fetcher<H> {
                     if let Some(error) = trouble
                         && self.troubled.insert(key)
                     {
-                        tracing::warn!(topic = %partition.topic, partition = %partition.index, error, "cannot copy a partition, and tries again");
+                        tracing::warn!(topic = %partition.topic, partition = %partition.index, error, "failed to replicate a partition; retrying");
                     }
                     self.pause_one(key, want, pause_ms);
                 }
@@ -329,7 +337,7 @@ impl<H: Host> Fetcher<H> {
 
         for (key, partition, want) in out_of_range {
             if let Err(error) = self.find_range(&partition, want).await {
-                tracing::warn!(topic = %partition.topic, partition = %partition.index, %error, "cannot find where its leader's log begins");
+                tracing::warn!(topic = %partition.topic, partition = %partition.index, %error, "failed to fetch the leader's log start and end offsets");
                 self.pause_one(key, want, self.backoff_ms);
             }
         }
@@ -342,8 +350,9 @@ impl<H: Host> Fetcher<H> {
 }
 
 impl<H: Host> Broker<H> {
-    /// Returns when `leader` leads partitions that others led before, beside those that are `known` to be copied from it,
-    /// or in a later epoch than was `asked` in: that may be another process, which never hears of the question.
+    /// Resolves when `leader` takes over a partition that another broker led and that is not in `known`, or
+    /// leads a partition in a later epoch than the one in `in_flight`. In the latter case the leader may be a
+    /// new process, which never received the request.
     async fn led_anew(self: Arc<Self>, leader: NodeId, known: &Partitions, asked: &BTreeMap<Key, Want>) {
         loop {
             let changed = self.shared.changed();
@@ -359,7 +368,7 @@ impl<H: Host> Broker<H> {
     }
 }
 
-/// Does to a partition what an answer says; `None` if the leader's range must be asked for.
+/// Applies one partition of a Fetch response. Returns `None` if the leader's offset range must be requested.
 async fn follow<H: Host>(
     broker: &Arc<Broker<H>>,
     partition: &Arc<Partition>,

@@ -1,7 +1,7 @@
-//! Asks the controller to change the ISR of partitions that are led here.
+//! Sends AlterPartition requests to change the ISRs of partitions that this broker leads.
 //!
-//! One request at a time, for all that came meanwhile (R10). Followers that fell behind are looked for every half of the time
-//! that they have (R5).
+//! Only one request is in flight at a time, and it carries all changes that have accumulated since the
+//! previous one. The task checks for lagging followers every half of `replica.lag.time.max.ms`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::kraft::remote::RemoteController;
 use klamm_host::Host;
 use klamm_storage::partition::Partition;
 
-/// Before something is asked again that may have passed.
+/// The delay before a change is retried after an error that may be transient.
 const RETRY_MS: u64 = 50;
 
-/// A partition with what is asked for it.
+/// The partitions in a request, each with its proposed ISR change.
 type Asked = BTreeMap<(TopicId, PartitionIndex), (Arc<Partition>, IsrChange)>;
 
 /// Runs until the broker stops.
@@ -96,7 +96,7 @@ fn to_request(identity: BrokerIdentity, asked: &Asked) -> AlterPartitionRequest 
     }
 }
 
-/// True if something is to be asked again.
+/// Applies the controller's response. Returns true if any change must be retried.
 fn take_answer<H: Host>(broker: &Broker<H>, asked: &Asked, answer: Option<&AlterPartitionResponse>) -> bool {
     let of_all = match answer {
         Some(answer) => ErrorCode::check(answer.error_code).err(),
@@ -130,7 +130,7 @@ fn take_answer<H: Host>(broker: &Broker<H>, asked: &Asked, answer: Option<&Alter
         {
             tracing::info!(
                 topic = %partition.topic, partition = %partition.index, error = error.name(),
-                "the controller does not change the ISR"
+                "the controller did not accept the ISR change"
             );
         }
         is_again |= partition.isr_answered(now, change, answered);

@@ -1,7 +1,9 @@
-//! Copies of partitions on other brokers: what is led elsewhere is fetched ([`fetching`]), and the controller learns which
-//! followers of what is led here are in sync ([`isr`]).
+//! Partition replication between brokers.
 //!
-//! What to do decides `klamm_replication`; the logs are `klamm_storage`'s.
+//! As a follower, this broker fetches from the leaders ([`fetching`]). As a leader, it reports to the
+//! controller which followers are in sync ([`isr`]).
+//!
+//! `klamm_replication` makes the decisions, and `klamm_storage` owns the logs.
 
 pub(crate) mod fetching;
 pub(crate) mod isr;

@@ -1,14 +1,15 @@
-//! Whole frames over a transport, for connections on which one request follows the other.
+//! Reads and writes complete frames, for connections that carry one request at a time.
 
 use std::io;
 
 use bytes::BytesMut;
 use klamm_host::{Interest, OutQueue, Transport};
 
-/// Read at once; the buffer grows with what arrives, not with what is announced.
+/// The size of one read. The buffer grows with the bytes that arrive, not with the announced length.
 const READ_BYTES: usize = 64 << 10;
 
-/// A frame without its length; `None` if the other side has closed the connection, or announces more than `bytes_max`.
+/// Reads one frame and strips its length prefix. Returns `None` if the peer has closed the connection or
+/// announces more than `bytes_max`.
 pub(crate) async fn read_frame<T: Transport>(
     transport: &mut T,
     input: &mut BytesMut,
@@ -37,7 +38,7 @@ pub(crate) async fn read_frame<T: Transport>(
     }
 }
 
-/// Sends all of it.
+/// Sends everything in `output`.
 pub(crate) async fn send_all<T: Transport>(transport: &mut T, mut output: OutQueue) -> io::Result<()> {
     while !output.is_empty() {
         transport.try_send(&mut output, usize::MAX)?;

@@ -1,4 +1,5 @@
-//! A request on its way through the broker: what arrived, what becomes of it, why its connection ends.
+//! The types that carry a request through the broker: the received frame, the handler's result, and the
+//! reasons to close a connection.
 
 pub(crate) mod framing;
 pub(crate) mod limits;
@@ -21,39 +22,42 @@ use klamm_protocol::wire::{
 
 use crate::request::limits::FREE_BYTES;
 
-/// A body up to this size holds too few items to cost much more than [`FREE_BYTES`], so it is not estimated.
+/// A body up to this size holds too few items to cost much more than [`UNCHARGED_BYTES_MAX`], so its cost is
+/// not estimated.
 const SMALL_BODY_BYTES: usize = 256;
-/// What decoding may allocate beside the frame: arrays of structs are larger in memory than on the
-/// wire, about eightfold for the worst message that is honest.
+/// The memory that decoding may allocate in addition to the frame. Arrays of structs are larger in memory
+/// than on the wire, by a factor of about eight for the worst legitimate message.
 const DECODE_BUDGET_BYTES: usize = 1024 * 1024;
 const DECODE_BUDGET_PER_FRAME_BYTE: usize = 8;
 
-/// Why a connection ends. Told at debug level: a peer can cause every one of them.
+/// The reason why a connection is closed. It is logged at debug level, because a peer can cause every one of
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     /// The peer closed its side.
     PeerClosed,
     /// The socket failed.
     Io(String),
-    /// The four length bytes of a frame are negative or above `socket.request.max.bytes`.
+    /// The length prefix of a frame is negative or exceeds `socket.request.max.bytes`.
     FrameLength(i32),
-    /// A frame that does not decode.
+    /// A frame could not be decoded.
     Malformed(String),
-    /// An API or version that is not served; the client cannot be answered.
+    /// The API or version is not supported, so no response can be encoded.
     NotServed(String),
-    /// A produce with acks=0 failed: closing is the only way to say so (as Kafka does).
+    /// A Produce request with `acks=0` failed. Closing the connection is the only way to report that, and
+    /// Kafka does the same.
     UnacknowledgedFailure,
     /// Nothing arrived for `connections.max.idle.ms`.
     Idle,
-    /// An unfinished request held memory that others needed, and came on more slowly than any other.
+    /// An incomplete request held memory that others needed, and was arriving more slowly than any other.
     Slowest,
-    /// It held more than its share of memory or connection slots while others needed them.
+    /// The connection held more than its share of memory or connection slots while others needed them.
     Evicted,
-    /// No controller has answered what only a controller can.
+    /// No controller responded to a request that only a controller can handle.
     NoController(String),
-    /// The broker stops.
+    /// The broker is shutting down.
     Stopping,
-    /// It is not let in, for a reason that an operator wants to know.
+    /// The connection or request was rejected, for a reason that an operator should see.
     Refused(String),
 }
 
@@ -70,33 +74,33 @@ impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PeerClosed => f.write_str("closed by the peer"),
-            Self::Io(error) => write!(f, "socket: {error}"),
-            Self::FrameLength(length) => write!(f, "a frame of {length} bytes is announced"),
+            Self::Io(error) => write!(f, "socket error: {error}"),
+            Self::FrameLength(length) => write!(f, "invalid frame length of {length} bytes"),
             Self::Malformed(what) => write!(f, "malformed request: {what}"),
-            Self::NotServed(what) => write!(f, "not served: {what}"),
-            Self::UnacknowledgedFailure => f.write_str("a produce with acks=0 failed"),
+            Self::NotServed(what) => write!(f, "unsupported request: {what}"),
+            Self::UnacknowledgedFailure => f.write_str("a Produce request with acks=0 failed"),
             Self::Refused(why) => f.write_str(why),
             Self::Idle => f.write_str("idle"),
-            Self::Slowest => f.write_str("a request came on too slowly while others needed its memory"),
+            Self::Slowest => f.write_str("a request arrived too slowly while other connections needed its memory"),
             Self::Evicted => {
                 f.write_str("its user or address held more than a fair share of memory or connections while others needed them")
             }
-            Self::NoController(why) => write!(f, "no answer from a controller: {why}"),
-            Self::Stopping => f.write_str("the broker stops"),
+            Self::NoController(why) => write!(f, "no response from a controller: {why}"),
+            Self::Stopping => f.write_str("the broker is shutting down"),
         }
     }
 }
 
-/// A request whose header is decoded.
+/// A request whose header has been decoded.
 #[derive(Clone, Debug)]
 pub(crate) struct Frame {
     pub(crate) api: ApiKey,
     pub(crate) header: RequestHeader,
-    /// When its turn came, by [`klamm_host::Host::mono_us`].
+    /// When handling of the request started, according to [`klamm_host::Host::mono_us`].
     pub(crate) begun_us: u64,
-    /// What its answer tells at least.
+    /// The minimum throttle time that the response reports.
     pub(crate) throttle_ms: u32,
-    /// What must be reserved of the memory for responses before it is handled; 0 for a small request.
+    /// The amount of response memory to reserve before handling the request. It is 0 for a small request.
     pub(crate) cost_bytes: usize,
     /// `klamm.response.max.bytes`.
     response_bytes_max: usize,
@@ -104,8 +108,8 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    /// Decodes the header of a request of one of the APIs that are `served`, and refuses the request if answering it would take
-    /// more than `response_bytes_max`. Every request of every listener passes here.
+    /// Decodes the header of a request for one of the `served` APIs, and rejects the request if its response
+    /// would take more than `response_bytes_max`. Every request on every listener passes through here.
     pub(crate) fn parse(
         bytes: Bytes,
         served: &[ApiKey],
@@ -135,7 +139,7 @@ impl Frame {
             DecodeError::BudgetExceeded { .. } => too_large(self.api, self.response_bytes_max),
             malformed => self.malformed(&malformed),
         })?;
-        // A request that waits keeps its bytes. Records are limited on their way to the log instead.
+        // A waiting request retains its bytes. Records are limited on their way to the log instead.
         let kept_bytes = if self.api == ApiKey::Produce { 0 } else { self.body.left_bytes() };
         let cost_bytes = (estimate_bytes + kept_bytes).min(self.response_bytes_max);
         Ok(if cost_bytes > FREE_BYTES { cost_bytes } else { 0 })
@@ -157,19 +161,20 @@ impl Frame {
         }
     }
 
-    /// The same with another body.
+    /// Returns the same frame with `request` as its body.
     pub(crate) fn with<R: Request>(self, request: &R) -> Result<Self, CloseReason> {
         let bytes = wire::encode_data(request, self.header.api_version)
             .map_err(|error| CloseReason::Malformed(error.to_string()))?;
         Ok(Self { body: decoder(bytes), ..self })
     }
 
-    /// The request without its length, its body not read, for somebody else to answer.
+    /// Returns the request without its length prefix and with its body undecoded, for forwarding to another
+    /// node.
     pub(crate) fn take_embedded(&mut self) -> Bytes {
         wire::embedded_request(&self.header, &self.body.take_rest())
     }
 
-    /// The whole body.
+    /// Decodes the entire body.
     pub(crate) fn decode<R: Request>(&mut self) -> Result<R, CloseReason> {
         wire::decode_request_body(&mut self.body, self.header.api_version)
             .map_err(|error| self.malformed(&error))
@@ -189,7 +194,7 @@ fn decoder(bytes: Bytes) -> Decoder {
     Decoder::new(bytes, budget_bytes)
 }
 
-/// What an answer needs of its request.
+/// The parts of a request that are needed to encode its response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Meta {
     pub(crate) api: ApiKey,
@@ -197,7 +202,7 @@ pub(crate) struct Meta {
     pub(crate) correlation_id: i32,
     pub(crate) begun_us: u64,
     pub(crate) throttle_ms: u32,
-    /// As in [`Frame`].
+    /// See [`Frame`].
     pub(crate) cost_bytes: usize,
     pub(crate) response_bytes_max: usize,
 }
@@ -206,12 +211,12 @@ pub(crate) struct Meta {
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) parts: Vec<OutPart>,
-    /// Of its request.
+    /// The metadata of the request.
     pub(crate) meta: Meta,
     pub(crate) outcome: Outcome,
 }
 
-/// What becomes of a request that is a barrier.
+/// The result of handling a request that acts as a barrier on its connection.
 pub(crate) enum Handled {
     Reply(Response),
     Later(Pin<Box<dyn Future<Output = Handled> + Send>>),
@@ -219,7 +224,7 @@ pub(crate) enum Handled {
 }
 
 impl Response {
-    /// Header and body, of one that has no file regions.
+    /// Returns the header and body without the length prefix. The response must not contain file regions.
     pub(crate) fn without_length(self) -> Bytes {
         let mut bytes = BytesMut::new();
         for part in self.parts {
@@ -232,7 +237,7 @@ impl Response {
 }
 
 impl Handled {
-    /// The answer, however long it takes.
+    /// Waits for the final response, however long that takes.
     pub(crate) async fn finish(mut self) -> Result<Response, CloseReason> {
         loop {
             match self {
@@ -244,13 +249,13 @@ impl Handled {
     }
 }
 
-/// What the controller has said, as the code and the message of an answer.
+/// Converts the controller's result to the error code and error message of a response.
 pub(crate) fn told(result: Result<(), ApiError>) -> (i16, Option<wire::WireStr>) {
     result.map_or_else(|error| (error.code.code(), error.message.map(Into::into)), |()| (0, None))
 }
 
 impl Meta {
-    /// Reads what somebody else has answered, without its length.
+    /// Decodes another node's response to this request. `response` has no length prefix.
     pub(crate) fn decode<M: Message>(self, answer: Bytes) -> Result<M, CloseReason> {
         let decoded = wire::decode_response(answer, self.api, self.version);
         decoded.map(|(_, body)| body).map_err(|error| CloseReason::NoController(error.to_string()))
@@ -268,7 +273,7 @@ impl Meta {
         self.encode_with(body, |_| None)
     }
 
-    /// Encodes a body; `region` gives the file region that stands for a tag.
+    /// Encodes a body. `region` returns the file region for a tag.
     pub(crate) fn encode_with<M: Message>(
         self,
         body: &M,
@@ -283,19 +288,20 @@ impl Meta {
             if let EncodeError::FrameTooLarge { .. } = error {
                 return too_large(self.api, self.response_bytes_max);
             }
-            // Only a handler's mistake leads here; the client must not wait for ever.
+            // Only a bug in a handler leads here. Close the connection so that the client does not wait
+            // forever.
             tracing::error!(api = self.api.name(), version = self.version, %error, "cannot encode a response");
             CloseReason::Malformed(format!("response: {error}"))
         })?;
         let to_out = |part| match part {
             Part::Bytes(bytes) => OutPart::Bytes(bytes),
-            Part::External { tag, .. } => region(tag).expect("a handler tags only regions that it has"),
+            Part::External { tag, .. } => region(tag).expect("a handler only tags regions that it provides"),
         };
         Ok(Response { parts: parts.into_iter().map(to_out).collect(), meta: self, outcome })
     }
 }
 
-/// What a client is told of a batch that a log refused.
+/// Returns the error code for a batch that a log rejected.
 pub(crate) fn append_error_code(error: &AppendError) -> ErrorCode {
     match error {
         AppendError::InvalidProducerEpoch(_) => ErrorCode::InvalidProducerEpoch,

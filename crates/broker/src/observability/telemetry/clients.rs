@@ -1,6 +1,7 @@
-//! When a client may ask and push (M3).
+//! Tracks when each client may request its subscription and push metrics.
 //!
-//! **Invariant:** a client that was forgotten, or comes from another broker, goes on: its subscription's id is computed.
+//! **Invariant:** a client whose state has expired, or that moves here from another broker, can continue,
+//! because its subscription id is computed rather than stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +12,12 @@ use klamm_protocol::messages::push_telemetry::PushTelemetryRequest;
 use klamm_protocol::records::Codec;
 use klamm_protocol::time::MonoMs;
 
-/// Kafka's.
+/// The maximum number of tracked clients, as in Kafka.
 const CLIENTS_MAX: usize = 16_384;
 const KEPT_MS_MIN: u64 = 60_000;
 const ALL: &str = "*";
 
-/// What all subscriptions together want of one client (M2).
+/// The combination of all subscriptions that match one client.
 pub(crate) struct Wanted {
     pub(crate) id: i32,
     pub(crate) metrics: BTreeSet<String>,
@@ -25,7 +26,8 @@ pub(crate) struct Wanted {
 
 impl Wanted {
     pub(super) fn of<'a>(instance: &str, matching: impl Iterator<Item = &'a Subscription>) -> Self {
-        let (mut metrics, mut interval_ms) = (BTreeSet::new(), Subscription::INTERVAL_MS_DEFAULT);
+        let mut metrics = BTreeSet::new();
+        let mut interval_ms = Subscription::INTERVAL_MS_DEFAULT;
         for subscription in matching {
             metrics.extend(subscription.metrics.iter().cloned());
             interval_ms = interval_ms.min(subscription.interval_ms);
@@ -41,13 +43,13 @@ impl Wanted {
         self.metrics.iter().any(|begin| begin == ALL || name.starts_with(begin))
     }
 
-    /// When a client is taken for gone that was heard `now` (M4).
+    /// Returns when a client that was last seen at `now` is considered gone.
     pub(crate) fn forgotten_at(&self, now: MonoMs) -> MonoMs {
         now.plus_ms(KEPT_MS_MIN.max(3 * u64::from(self.interval_ms)))
     }
 }
 
-/// By instance id.
+/// The state of each client, by instance id.
 #[derive(Default)]
 pub(crate) struct Clients {
     by_id: BTreeMap<Uuid, Client>,
@@ -69,12 +71,13 @@ impl Clients {
         if now < client.may_ask_at {
             return Err(ErrorCode::ThrottlingQuotaExceeded);
         }
-        // The first push comes after half an interval to one and a half.
-        (client.may_ask_at, client.may_push_at) = (next(wanted, now), now);
+        // The first push arrives after 0.5 to 1.5 intervals, so it is allowed at any time.
+        client.may_ask_at = next(wanted, now);
+        client.may_push_at = now;
         Ok(())
     }
 
-    /// Gives the codec of a push whose turn it is.
+    /// Checks that the client may push now, and returns the codec of the push.
     pub(crate) fn push(
         &mut self,
         request: &PushTelemetryRequest,
@@ -93,7 +96,8 @@ impl Clients {
                 .ok_or(ErrorCode::UnsupportedCompressionType),
             false => Err(ErrorCode::UnknownSubscriptionId),
         };
-        (client.has_terminated, client.may_push_at) = (request.terminating, next(wanted, now));
+        client.has_terminated = request.terminating;
+        client.may_push_at = next(wanted, now);
         client.may_ask_at = if codec.is_ok() { client.may_push_at } else { now };
         codec
     }
@@ -115,7 +119,8 @@ impl Clients {
     }
 }
 
-/// A client's clock rounds otherwise, and a refused push is lost.
+/// Returns when the next request is allowed. This is 2% early, because a client's clock rounds differently
+/// and a rejected push is lost.
 fn next(wanted: &Wanted, now: MonoMs) -> MonoMs {
     now.plus_ms((wanted.interval_ms - wanted.interval_ms / 50).into())
 }
@@ -129,11 +134,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn m2_m3_a_client_asks_and_pushes_once_an_interval() {
+    fn a_client_may_subscribe_and_push_once_per_interval() {
         let both = [[("metrics", "a"), ("interval.ms", "1000")], [("metrics", "b"), ("interval.ms", "9000")]];
         let wanted = Wanted::of("", both.map(|it| Subscription::of(it.into_iter()).unwrap()).iter());
         assert_eq!(["a.x", "b", "c"].map(|name| wanted.includes(name)), [true, true, false]);
-        let (mut clients, id) = (Clients::default(), Uuid(9));
+        let mut clients = Clients::default();
+        let id = Uuid(9);
         let push = |subscription_id, compression_type, terminating| {
             Some(PushTelemetryRequest {
                 client_instance_id: id,

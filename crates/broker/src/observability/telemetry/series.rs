@@ -1,6 +1,6 @@
-//! Pushed metrics as `/metrics` shows them: joined by name, client id and software (M4).
+//! Aggregates pushed metrics for `/metrics`, by metric name, client id and client software.
 //!
-//! **Invariant:** there are at most [`SERIES_MAX`] series, and [`READINGS_MAX`] readings behind them.
+//! **Invariant:** there are at most [`SERIES_MAX`] series, built from at most [`READINGS_MAX`] readings.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -14,13 +14,13 @@ use klamm_protocol::time::MonoMs;
 use crate::observability::exposition::{Exposition, OTHER, label};
 
 const SERIES_MAX: usize = 1_000;
-/// The rest is for `other`.
+/// The number of series that may carry a client's own labels. The rest are reserved for the label `other`.
 const OWN_SERIES_MAX: usize = 750;
-/// About 10 MiB.
+/// This many readings take about 10 MiB.
 const READINGS_MAX: usize = 100_000;
 const SWEEP_INTERVAL_MS: u64 = 10_000;
 
-/// One push: its values by whether they are differences, and by name.
+/// The values of one push, keyed by whether they are deltas and by name.
 pub(crate) struct Report(BTreeMap<(bool, String), Vec<f64>>);
 
 impl Report {
@@ -35,7 +35,7 @@ impl Report {
     }
 }
 
-/// By whether they are counters, and by their labels.
+/// All series, keyed by whether they are counters and by their labels.
 #[derive(Default)]
 pub(crate) struct AllSeries {
     by_labels: BTreeMap<(bool, [String; 3]), Series>,
@@ -46,9 +46,9 @@ pub(crate) struct AllSeries {
 
 #[derive(Default)]
 struct Series {
-    /// Of a counter.
+    /// The running total, if the series is a counter.
     total: f64,
-    /// Of a gauge, by client instance.
+    /// The latest reading of each client instance, if the series is a gauge.
     readings: BTreeMap<Uuid, Reading>,
     until: MonoMs,
 }
@@ -60,7 +60,8 @@ struct Reading {
 }
 
 impl AllSeries {
-    /// `who` is client id and software. Gauges count `during` a time, and while `connection` lives.
+    /// Records one push. `client` holds the client id and the software name. Gauge readings count during
+    /// `validity`, and only while `connection` is open.
     pub(crate) fn take(
         &mut self,
         id: Uuid,
@@ -107,7 +108,7 @@ impl AllSeries {
         for (is_counter, family, kind, suffix) in
             [(false, "telemetry_gauge", "gauge", ""), (true, "telemetry_counter", "counter", "_total")]
         {
-            out.family(family, kind, "What clients say of themselves (KIP-714)");
+            out.family(family, kind, "Metrics pushed by clients (KIP-714)");
             for ((_, [name, client_id, software]), series) in
                 self.by_labels.iter().filter(|(key, _)| key.0 == is_counter)
             {
@@ -123,7 +124,11 @@ impl AllSeries {
                 );
             }
         }
-        out.family("telemetry_dropped", "counter", "Pushed values without room; subscribe to fewer");
+        out.family(
+            "telemetry_dropped",
+            "counter",
+            "Pushed values dropped because of the series limit; subscribe to fewer metrics",
+        );
         out.sample("_total", &[], self.dropped_count);
     }
 
@@ -132,11 +137,13 @@ impl AllSeries {
             series.readings.retain(|_, it| it.until > now && it.connection.strong_count() > 0);
             series.until > now && (*is_counter || !series.readings.is_empty())
         });
-        (self.reading_count, self.swept) = (self.by_labels.values().map(|it| it.readings.len()).sum(), now);
+        self.reading_count = self.by_labels.values().map(|it| it.readings.len()).sum();
+        self.swept = now;
     }
 }
 
-/// A sum of maxima or averages would say nothing.
+/// Aggregates values according to the suffix of the metric's name, because a sum of maxima or averages would
+/// be meaningless.
 fn joined(name: &str, values: impl ExactSizeIterator<Item = f64>) -> f64 {
     let count = values.len() as f64;
     match name.rsplit('.').next() {
@@ -154,8 +161,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn m4_series_are_joined_capped_and_go_with_their_clients() {
-        let (mut all, connection) = (AllSeries::default(), Arc::new(()));
+    fn series_are_aggregated_capped_and_expire_with_their_clients() {
+        let mut all = AllSeries::default();
+        let connection = Arc::new(());
         for client in 0..2_000 {
             let names = [(true, "sent"), (false, "lag.max"), (false, &format!("n{client}"))];
             let report =

@@ -1,4 +1,4 @@
-//! What a follower does with its leader's first and last offsets when it cannot simply fetch.
+//! Uses the leader's log start and end offsets when a follower cannot simply fetch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use klamm_storage::shared::Partitions;
 use super::{Fetcher, Want, copy};
 use crate::peers::connection::PeerError;
 
-/// The first version in which a follower may ask a leader that runs Kafka 4.0.
+/// The oldest version that a follower may send to a leader that runs Kafka 4.0.
 const LIST_OFFSETS_VERSION_MIN: i16 = 4;
-/// The timestamps that stand for the log's end and its start.
+/// The special timestamps that request the log end offset and the log start offset.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-/// How often partitions in a full directory ask for their leader's log start offset.
+/// How often partitions in a full directory request their leader's log start offset.
 const START_CHECK_INTERVAL_MS: u64 = 2_000;
 
 impl<H: Host> Fetcher<H> {
@@ -47,7 +47,8 @@ impl<H: Host> Fetcher<H> {
         truncated.map_err(|error| PeerError::Io(std::io::Error::other(error)))
     }
 
-    /// Deletes from the partitions in full directories what their leader has deleted. What fails is tried again later.
+    /// Deletes the records that the leader has deleted from the partitions in full directories. Failures are
+    /// retried later.
     pub(super) async fn follow_starts_while_full(&mut self, partitions: &Partitions) {
         let now = self.broker.host.mono();
         if now < self.next_start_check {
@@ -85,7 +86,7 @@ impl<H: Host> Fetcher<H> {
         }
     }
 
-    /// The leader's offset for `timestamp` in each partition, in order.
+    /// Returns the leader's offset for `timestamp` in each partition, in order.
     async fn leader_offsets(
         &mut self,
         asked: &[(Arc<Partition>, Want)],

@@ -1,4 +1,5 @@
-//! What all connections share: how many there may be, and how much memory their requests and responses may hold.
+//! Limits shared by all connections: the number of connections, and the memory that their requests and
+//! responses may hold.
 
 pub(crate) mod connections;
 pub(crate) mod fair;
@@ -7,9 +8,10 @@ pub(crate) mod memory;
 pub(crate) mod turns;
 pub(crate) mod unfinished;
 
-/// A request or response up to this size is not counted in the memory for responses, so ordinary traffic takes no lock.
+/// A request or response up to this size is not charged to the response memory, so ordinary traffic takes no
+/// lock.
 pub(crate) const FREE_BYTES: usize = 256 * 1024;
-/// How often a connection that found no memory tries again.
+/// How often a connection that could not reserve memory retries.
 pub(crate) const RETRY_MS: u64 = 10;
-/// After this long without memory, a connection takes it from one that has stalled.
+/// After waiting this long for memory, a connection takes it from a stalled connection.
 pub(crate) const PATIENCE_MS: u64 = 500;
