@@ -1,6 +1,7 @@
-//! What librdkafka produces comes back as it went in: codecs, headers, null keys, timestamps, sizes, positions.
+//! Tests that records produced with librdkafka are read back unchanged. The tests cover codecs, headers, null
+//! keys, timestamps, sizes and offsets.
 //!
-//! Partitions are assigned, no group is joined.
+//! The consumers use manual assignment and join no group.
 
 use klamm_e2e::broker::Broker;
 use klamm_e2e::clients::{self, Delivery, TIMEOUT};
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 
 type Bytes<'a> = Option<&'a [u8]>;
 
-/// The contents of record `number`: long enough and repetitive enough that every codec compresses it.
+/// Returns the value of record `number`, which is long and repetitive enough for every codec to compress it.
 fn value(number: usize) -> Vec<u8> {
     format!("{number:06}: the quick brown fox jumps over the lazy dog; ").repeat(1 + number % 7).into_bytes()
 }
@@ -46,7 +47,7 @@ fn assert_values(records: &[OwnedMessage], first: usize) {
     }
 }
 
-fn codec(codec: &str) {
+fn assert_round_trip(codec: &str) {
     let broker = Broker::start();
     let topic = clients::unique_topic(codec);
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
@@ -57,33 +58,33 @@ fn codec(codec: &str) {
 }
 
 #[test]
-fn uncompressed() {
-    codec("none");
+fn uncompressed_records_round_trip() {
+    assert_round_trip("none");
 }
 
 #[test]
-fn gzip() {
-    codec("gzip");
+fn gzip_records_round_trip() {
+    assert_round_trip("gzip");
 }
 
 #[test]
-fn snappy() {
-    codec("snappy");
+fn snappy_records_round_trip() {
+    assert_round_trip("snappy");
 }
 
 #[test]
-fn lz4() {
-    codec("lz4");
+fn lz4_records_round_trip() {
+    assert_round_trip("lz4");
 }
 
 #[test]
-fn zstd() {
-    codec("zstd");
+fn zstd_records_round_trip() {
+    assert_round_trip("zstd");
 }
 
-/// The broker rebuilds batches where the topic asks for another codec.
+/// The broker recompresses batches if the topic is configured with a different codec.
 #[test]
-fn topic_codec_differs_from_the_producers() {
+fn records_round_trip_when_the_topic_codec_differs_from_the_producers() {
     let broker = Broker::start();
     for topic_codec in ["uncompressed", "gzip", "snappy", "lz4", "zstd"] {
         let topic = clients::unique_topic("recompressed");
@@ -96,7 +97,7 @@ fn topic_codec_differs_from_the_producers() {
 }
 
 #[test]
-fn keys_headers_and_tombstones() {
+fn keys_headers_and_tombstones_round_trip() {
     let broker = Broker::start();
     let topic = clients::unique_topic("headers");
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
@@ -128,10 +129,11 @@ fn keys_headers_and_tombstones() {
 }
 
 #[test]
-fn timestamps_are_the_producers_or_the_brokers() {
+fn timestamps_follow_the_topics_timestamp_type() {
     let broker = Broker::start();
     let now = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
-    let (created, appended) = (clients::unique_topic("create-time"), clients::unique_topic("append-time"));
+    let created = clients::unique_topic("create-time");
+    let appended = clients::unique_topic("append-time");
     clients::create_topic(&broker.bootstrap(), &created, 1, &[]);
     clients::create_topic(&broker.bootstrap(), &appended, 1, &[("message.timestamp.type", "LogAppendTime")]);
     let producer = clients::producer(&broker.bootstrap(), &[]);
@@ -154,13 +156,13 @@ fn timestamps_are_the_producers_or_the_brokers() {
     assert_eq!(stamps(&created), expected);
     for stamp in stamps(&appended) {
         let Timestamp::LogAppendTime(at) = stamp else { panic!("{stamp:?}") };
-        assert!((now - 1000..now + 120_000).contains(&at), "{at} against {now}");
+        assert!((now - 1000..now + 120_000).contains(&at), "append time {at} is too far from {now}");
     }
 }
 
-/// The default of `max.message.bytes` is 1 MiB and 12 bytes.
+/// The default of `max.message.bytes` is 1 MiB plus 12 bytes.
 #[test]
-fn a_record_of_one_megabyte_and_one_too_large() {
+fn a_one_megabyte_record_is_accepted_and_a_larger_one_is_rejected() {
     let broker = Broker::start();
     let topic = clients::unique_topic("large");
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
@@ -194,7 +196,7 @@ fn a_record_of_one_megabyte_and_one_too_large() {
 }
 
 #[test]
-fn positions_by_offset_and_timestamp() {
+fn consumers_can_seek_by_offset_and_timestamp() {
     let broker = Broker::start();
     let topic = clients::unique_topic("positions");
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
@@ -225,7 +227,7 @@ fn positions_by_offset_and_timestamp() {
     assert_eq!(at(now + 4990), Offset::Offset(499));
     assert_eq!(at(now + 4991), Offset::End);
 
-    // The middle of a batch, the last record, the end.
+    // Start at the beginning, in the middle of a batch, at the last record, and at the log end.
     for first in [0, 123, 499, 500] {
         let records = clients::read_partition(
             &broker.bootstrap(),
@@ -255,14 +257,15 @@ fn an_offset_out_of_range_is_an_error() {
     produce(&broker.bootstrap(), &topic, &[], 3);
     let consumer = clients::consumer(&broker.bootstrap(), &[]);
     clients::assign(&consumer, &topic, 0, Offset::Offset(1000));
-    let error = klamm_e2e::wait::until("an error", || consumer.poll(TIMEOUT)).expect_err("beyond the end");
+    let error = klamm_e2e::wait::until("an error", || consumer.poll(TIMEOUT))
+        .expect_err("the offset is past the log end");
     assert!(
         error.to_string().contains("OffsetOutOfRange") || error.to_string().contains("AutoOffsetReset"),
         "{error}"
     );
 }
 
-/// Records go to several partitions; what is produced while a consumer waits reaches it.
+/// A record that is produced to any of several partitions wakes a consumer that is waiting in a fetch.
 #[test]
 fn a_waiting_consumer_is_woken() {
     let broker = Broker::start();
@@ -282,7 +285,7 @@ fn a_waiting_consumer_is_woken() {
     let mut begun = Instant::now();
     for number in 0..12 {
         if number == 3 {
-            // All three partitions are being fetched now.
+            // By this point, the consumer is fetching all three partitions.
             begun = Instant::now();
         }
         let value = value(number);
@@ -298,6 +301,6 @@ fn a_waiting_consumer_is_woken() {
     }
     let expected: Vec<_> = (0..12).map(|n| (n % 3, i64::from(n / 3))).collect();
     assert_eq!(seen, expected);
-    // Nine fetches that ran into their limit would have taken 27 s.
-    assert!(begun.elapsed() < Duration::from_secs(13), "woken late: {:?}", begun.elapsed());
+    // If the nine fetches had waited for their timeout, they would have taken 27 s.
+    assert!(begun.elapsed() < Duration::from_secs(13), "the consumer was woken late: {:?}", begun.elapsed());
 }

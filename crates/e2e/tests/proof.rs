@@ -1,13 +1,18 @@
-//! The proof: a real file, line by line, through `kill -9`, and every acknowledged line is there exactly once, in
-//! order, byte for byte.
+//! The durability test: produces a real file line by line while the broker is killed with `kill -9`. Every
+//! acknowledged line must be in the log exactly once, in order, byte for byte.
 //!
-//! Each round produces the whole file to a topic of its own with an idempotent producer and `acks=all`, kills the
-//! broker at a moment drawn from the round's seed, and restarts it on the same directory. In even rounds the producer
-//! survives, retries, and the broker is killed again right behind the last acknowledgement: then the topic is the
-//! file. In odd rounds the producer dies with the broker: then the topic is a beginning of the file that holds at
-//! least everything acknowledged. Two rounds with each `klamm.durability` follow each other.
+//! Each round produces the entire file to a new topic with an idempotent producer and `acks=all`. It kills
+//! the broker at a random point determined by the seed, and restarts it on the same directory.
 //!
-//! `KLAMM_PROOF_ROUNDS` (20) and `KLAMM_PROOF_SEED` (1) ask for more, or for other moments.
+//! - In even rounds, the producer survives and retries, and the broker is killed again right after the last
+//!   acknowledgement. The topic must then equal the file.
+//! - In odd rounds, the producer dies with the broker. The topic must then be a prefix of the file that
+//!   includes every acknowledged line.
+//!
+//! The value of `klamm.durability` alternates every two rounds.
+//!
+//! `KLAMM_PROOF_ROUNDS` (default 20) sets the number of rounds, and `KLAMM_PROOF_SEED` (default 1) selects
+//! the kill points.
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, Deliveries, Delivery};
@@ -24,9 +29,9 @@ const LINES: usize = 100_000;
 const ROUND_LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
-fn what_was_acknowledged_survives_kill_9() {
+fn acknowledged_records_survive_kill_9() {
     if broker::outside().is_some() {
-        return skip::note("what_was_acknowledged_survives_kill_9", "the broker is not ours to kill");
+        return skip::note("acknowledged_records_survive_kill_9", "cannot kill an external broker");
     }
     let rounds = number_from_environment("KLAMM_PROOF_ROUNDS", 20);
     let seed = number_from_environment("KLAMM_PROOF_SEED", 1);
@@ -60,7 +65,7 @@ fn what_was_acknowledged_survives_kill_9() {
         assert!(dies_with_it || count == LINES, "{count} of {LINES} lines in {topic}");
         found.push(count);
     }
-    // Later crashes took nothing from earlier rounds; a clean stop does not either.
+    // Neither the later crashes nor a clean shutdown may lose records from earlier rounds.
     assert!(broker.stop_gracefully().success());
     let broker = options.start();
     for (round, &count) in found.iter().enumerate() {
@@ -68,7 +73,8 @@ fn what_was_acknowledged_survives_kill_9() {
     }
 }
 
-/// The producer outlives the broker; returns the restarted broker after the second kill.
+/// Runs a round in which the producer outlives the broker. Returns the broker, restarted after the second
+/// kill, and the acknowledgements.
 fn round_with_survivor(
     broker: Broker,
     options: &Options,
@@ -78,7 +84,7 @@ fn round_with_survivor(
 ) -> (Broker, Vec<(usize, i64)>) {
     let producer = producer(&broker);
     let deliveries: Deliveries = Deliveries::clone(producer.context());
-    // Sends as fast as the queue takes them while the broker dies and comes back.
+    // Send as fast as the queue allows while the broker is killed and restarted.
     let (broker, _) = std::thread::scope(|scope| {
         let killer = scope.spawn(|| {
             wait_for_count(&deliveries, kill_after);
@@ -96,13 +102,13 @@ fn round_with_survivor(
     assert_eq!(
         acknowledged.len(),
         lines.len(),
-        "the producer gave up on some: {:?}",
+        "some records were not acknowledged: {:?}",
         first_failure(&deliveries)
     );
     (options.start(), acknowledged)
 }
 
-/// The broker and the producer die at the same moment.
+/// Runs a round in which the broker and the producer die at the same time.
 fn round_without_survivor(
     broker: Broker,
     options: &Options,
@@ -129,28 +135,34 @@ fn round_without_survivor(
     (options.start(), acknowledged)
 }
 
-/// Reads the topic and compares; returns how many lines it holds.
+/// Compares the topic with the file and returns the number of lines in the topic.
 fn verify(broker: &Broker, topic: &str, lines: &[&[u8]], acknowledged: &[(usize, i64)]) -> usize {
     let consumer = clients::consumer(&broker.bootstrap(), &[]);
     clients::assign(&consumer, topic, 0, Offset::Beginning);
     let mut count = 0;
     clients::read_to_end(&consumer, |message| {
-        assert!(count < lines.len(), "{topic}: more records than lines, so something is there twice");
-        assert_eq!(message.offset(), i64::try_from(count).unwrap(), "{topic}: a hole or a repetition");
-        let (is, should) = (message.payload().unwrap_or_default(), lines[count]);
+        assert!(count < lines.len(), "{topic}: there are more records than lines, so some are duplicates");
+        assert_eq!(message.offset(), i64::try_from(count).unwrap(), "{topic}: offsets are not consecutive");
+        let is = message.payload().unwrap_or_default();
+        let should = lines[count];
         assert!(is == should, "{topic} at {count}: {:?} is not {:?}", show(is), show(should));
         count += 1;
     });
-    // Line n stands at offset n, so an acknowledgement is kept when its offset is the line and below the end.
+    // Line n is at offset n, so an acknowledgement is correct if its offset is the line number and is below
+    // the log end.
     for &(line, offset) in acknowledged {
-        assert_eq!(offset, i64::try_from(line).unwrap(), "{topic}: line {line} acknowledged elsewhere");
-        assert!(line < count, "{topic}: line {line} was acknowledged and is lost; {count} records are there");
+        assert_eq!(
+            offset,
+            i64::try_from(line).unwrap(),
+            "{topic}: line {line} was acknowledged at the wrong offset"
+        );
+        assert!(line < count, "{topic}: acknowledged line {line} is lost; the topic has {count} records");
     }
     count
 }
 
 fn producer(broker: &Broker) -> BaseProducer<Deliveries> {
-    // Small batches: the kill falls between, before and inside many of them.
+    // With small batches, the kill can fall before, inside or between any of many batches.
     let settings = [("batch.num.messages", "300"), ("queue.buffering.max.messages", "20000")];
     clients::producer(&broker.bootstrap(), &settings)
 }
@@ -187,7 +199,7 @@ fn wait_for_count(deliveries: &Deliveries, count: usize) {
         .expect("enough acknowledgements");
 }
 
-/// (line, offset) of everything acknowledged.
+/// Returns the line number and offset of every acknowledged record.
 fn acknowledged(deliveries: &Deliveries) -> Vec<(usize, i64)> {
     let so_far = deliveries.so_far();
     let pairs = so_far.iter().filter_map(|(line, delivery)| match delivery {
@@ -201,7 +213,8 @@ fn first_failure(deliveries: &Deliveries) -> Option<(usize, Delivery)> {
     deliveries.so_far().into_iter().find(|(_, delivery)| matches!(delivery, Delivery::Failed(_)))
 }
 
-/// Numbered lines of files that every checkout has, repeated: empty lines, long lines and other alphabets among them.
+/// Returns numbered lines, repeated from files that every checkout has. They include empty lines, long lines
+/// and non-Latin scripts.
 fn real_text() -> String {
     let mut sources = String::new();
     for file in
@@ -213,11 +226,12 @@ fn real_text() -> String {
     sources.push_str(&"a long line ".repeat(400));
     let mut text = String::new();
     for (number, line) in sources.lines().cycle().take(LINES).enumerate() {
-        // An unnumbered line now and then: the same bytes at many offsets, the empty line among them.
+        // Leave some lines unnumbered, so that identical values, including empty ones, appear at many
+        // offsets.
         if number % 10 == 9 {
             text.push_str(line);
         } else {
-            write!(text, "{number:>7} {line}").expect("a string grows");
+            write!(text, "{number:>7} {line}").expect("writing to a String cannot fail");
         }
         text.push('\n');
     }
@@ -229,7 +243,7 @@ fn show(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_file_is_the_same_each_time() {
+fn the_input_file_is_deterministic() {
     assert_eq!(real_text(), real_text());
     assert_eq!(real_text().lines().count(), LINES);
     assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/proof.rs").exists());

@@ -1,6 +1,8 @@
-//! Share groups with real clients, beside Kafka and in turn with it. The steps stand in `queues/`.
+//! Tests share groups with real clients, comparing Klamm with Kafka and migrating between them. The scenarios
+//! are the scripts in `queues/`.
 //!
-//! `KLAMM_QUEUES_ON_KAFKA=1` has Kafka killed in Klamm's place; `KLAMM_QUEUES_KILLS=N` kills so often.
+//! `KLAMM_QUEUES_ON_KAFKA=1` runs the kill test against Kafka instead of Klamm. `KLAMM_QUEUES_KILLS=N` sets
+//! the number of kills.
 
 mod bad_input;
 
@@ -8,18 +10,18 @@ use crate::tenants::run;
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn javas_share_consumer_is_told_the_same_as_by_kafka_and_queues_move_here_and_back() {
+fn the_java_share_consumer_behaves_as_on_kafka_and_queues_migrate_both_ways() {
     run("queues/beside_kafka.py");
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn consumers_in_all_modes_work_off_a_queue_through_kills() {
+fn consumers_in_all_modes_drain_a_queue_despite_kills() {
     run("queues/kills.py");
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn the_page_about_queues_does_what_it_says() {
+fn the_queues_page_works_as_written() {
     run("queues/page.py");
 }

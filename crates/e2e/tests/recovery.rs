@@ -1,4 +1,4 @@
-//! `docs/recovery.md`, word for word.
+//! Runs the commands in `docs/recovery.md` exactly as written.
 
 use std::process::Command;
 use std::time::Duration;
@@ -20,13 +20,13 @@ fn the_page_on_backup_and_recovery_works_as_written() {
     let mut command = Command::new("timeout");
     command.args(["240", "sh", "-ec", &script]).current_dir(folder.path());
     let said = process::run(&mut command, b"", Duration::from_secs(300)).success();
-    assert!(said.starts_with("first\nsecond\n"), "the backup is restored: {said}");
-    assert!(said.ends_with("first\nsecond\nthird\n"), "the quorum is rebuilt: {said}");
+    assert!(said.starts_with("first\nsecond\n"), "the backup should be restored: {said}");
+    assert!(said.ends_with("first\nsecond\nthird\n"), "the quorum should be rebuilt: {said}");
     let names =
         std::fs::read_dir(folder.path().join("node-3")).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(
         names.filter(|name| name.to_string_lossy().ends_with("-stray")).count(),
         1,
-        "the old files are kept"
+        "the old files should be kept"
     );
 }

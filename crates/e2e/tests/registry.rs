@@ -1,4 +1,5 @@
-//! The schema registry in `klamm serve`, and as `klamm registry` over Apache Kafka. Most of it is shell, in `registry/`.
+//! Tests the schema registry, both embedded in `klamm serve` and as `klamm registry` on Apache Kafka. Most of
+//! the tests are the shell scripts in `registry/`.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -16,18 +17,18 @@ mod logical_types;
 const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka[avro,json,protobuf]==2.16.2", "grpcio-tools==1.86.0"];
 
 fn head(address: &str, registry: &str) -> String {
-    let (words, functions) = (include_str!("client/words.sh"), include_str!("registry/registry.sh"));
+    let words = include_str!("client/words.sh");
+    let functions = include_str!("registry/registry.sh");
     format!("export B={address} KLAMM_BOOTSTRAP_SERVER={address} R={registry}\n{words}{functions}")
 }
 
-/// With `KLAMM_REGISTRY_LONG` set, those of Go and Node too.
+/// With `KLAMM_REGISTRY_LONG` set, this also tests the Go and Node serializers.
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn serializers_read_each_other() {
     let name = "registry::serializers_read_each_other";
-    let (Some(desk), Some(python)) = (Desk::new(), python::need_with(name, &PYTHON_PACKAGES)) else {
-        return;
-    };
+    let Some(desk) = Desk::new() else { return };
+    let Some(python) = python::need_with(name, &PYTHON_PACKAGES) else { return };
     let Some(jars) = desk.tools.class_path_with_avro(name) else { return };
     let broker = desk.options("PLAINTEXT").start();
     let script = format!(
@@ -45,7 +46,7 @@ fn serializers_read_each_other() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn commands_write_and_read_by_schemas() {
+fn commands_produce_and_consume_with_schemas() {
     let Some(desk) = Desk::new() else { return };
     let broker = desk.options("PLAINTEXT").set("group.initial.rebalance.delay.ms", 0).start();
     let head = head(&broker.bootstrap(), &broker.registry());
@@ -60,8 +61,9 @@ fn commands_write_and_read_by_schemas() {
 }
 
 #[test]
-fn a_broker_starts_without_it_where_its_port_is_taken() {
-    let (_taken, data) = (TcpListener::bind("127.0.0.1:8081"), broker::folder());
+fn a_broker_starts_without_the_registry_if_its_default_port_is_in_use() {
+    let _taken = TcpListener::bind("127.0.0.1:8081");
+    let data = broker::folder();
     Options::new(data.path())
         .default_registry()
         .start()
@@ -72,7 +74,8 @@ fn rights(is_kafka: bool) {
     let Some(desk) = Desk::new() else { return };
     let users = ["nobody", "reader", "writer", "deleter", "keeper", "root", "registry"]
         .map(|it| format!("user_{it}=\"{it}\""));
-    let (data, jaas) = (desk.path("data"), format!("{PLAIN} required {};", users.join(" ")));
+    let data = desk.path("data");
+    let jaas = format!("{PLAIN} required {};", users.join(" "));
     let settings = [
         ("log.dirs", &*data),
         ("authorizer.class.name", AUTHORIZER),
@@ -96,19 +99,19 @@ fn rights(is_kafka: bool) {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn rights_are_those_of_the_topics() {
+fn subjects_are_authorized_by_topic_acls() {
     rights(false);
 }
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn over_apache_kafka_rights_are_the_same_and_two_write_at_once() {
+fn on_kafka_the_same_acls_apply_and_two_registries_write_concurrently() {
     rights(true);
 }
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn no_id_is_given_twice_while_the_leader_is_killed() {
+fn no_schema_id_is_assigned_twice_when_the_leader_is_killed() {
     let Some(desk) = Desk::new() else { return };
     let settings = [("authorizer.class.name", AUTHORIZER), ("super.users", "User:ANONYMOUS")];
     let mut cluster = Cluster::start(&[Product::Klamm; 3], desk.folder.path(), false, &settings);

@@ -1,12 +1,16 @@
-//! Rights beside Kafka's: the same ACLs and the same requests get the same answers.
+//! Compares authorization with Kafka's: the same ACLs and requests must get the same responses.
 //!
-//! Users have no right, one, all, or all with a DENY of one; the last also without the rights on the cluster, which
-//! stand in for several others. Where Kafka answers a user as it answers a super user, Klamm must do so
-//! too; every other answer equals Kafka's, but for the order of lists and the fields of [`UNSTEADY`].
-//! `KLAMM_RIGHTS_LONG=1` asks every version in place of the lowest and the highest, and a million random questions.
+//! Each user has no permissions, one permission, all permissions, or all permissions with a DENY for one. The
+//! last kind also exists without the cluster permissions, because those imply several others.
+//!
+//! If Kafka gives a user the same response as a super user, Klamm must do so too. Every other response must
+//! equal Kafka's, except for the order of lists and the fields in [`VOLATILE_FIELDS`].
+//!
+//! `KLAMM_RIGHTS_LONG=1` tests every API version instead of only the lowest and highest, and makes a million
+//! random authorization checks.
 
-/// A request whose fields have their defaults, but for `field = value`, `list [fields of one more element]` and
-/// `if (condition) { fields }`.
+/// Builds a request with default fields, except for those given as `field = value`,
+/// `list [fields of one more element]` or `if (condition) { fields }`.
 macro_rules! request {
     (@ $it:ident) => { let _ = &mut *$it; };
     (@ $it:ident if ($when:expr) { $($inner:tt)* } $(, $($rest:tt)*)?) => {
@@ -49,17 +53,17 @@ use klamm_protocol::wire::{Request, WireStr};
 
 use crate::desk::{AUTHORIZER, PLAIN};
 
-/// A topic, a group and a transactional id have this name.
+/// The name of an existing topic, group and transactional ID.
 const THERE: &str = "x-there";
 const ABSENT: &str = "x-absent";
-/// Types of resources with their operations: topic, group, cluster, transactional id.
+/// The resource types (topic, group, cluster, transactional ID), each with its operations.
 const RIGHTS: [(i8, &[i8]); 4] =
     [(2, &[3, 4, 5, 6, 7, 8, 10, 11]), (3, &[3, 6, 8, 10, 11]), (4, &[5, 7, 8, 9, 10, 11, 12]), (5, &[4, 8])];
 const CLUSTER: i8 = 4;
 const ALL: i8 = 2;
 const DENY: i8 = 2;
 const ALLOW: i8 = 3;
-/// Fields that differ between brokers or moments.
+/// Fields that vary between brokers or over time.
 const UNSTEADY: [&str; 8] = [
     "base_offset",
     "error_message",
@@ -73,33 +77,33 @@ const UNSTEADY: [&str; 8] = [
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn cve_2018_17196_every_api_is_checked_as_kafka_checks_it() {
-    let Some(tools) = Tools::need("cve_2018_17196_every_api_is_checked_as_kafka_checks_it") else { return };
-    let [ours, kafkas] = std::thread::scope(|scope| {
-        let tools = &tools;
-        [false, true]
-            .map(|is_kafka| scope.spawn(move || answers_of(tools, is_kafka)))
-            .map(|it| it.join().unwrap())
+fn cve_2018_17196_every_api_is_authorized_as_on_kafka() {
+    let Some(tools) = Tools::need("cve_2018_17196_every_api_is_authorized_as_on_kafka") else { return };
+    let (ours, kafkas) = std::thread::scope(|scope| {
+        let klamm_thread = scope.spawn(|| answers_of(&tools, false));
+        let kafka_thread = scope.spawn(|| answers_of(&tools, true));
+        (klamm_thread.join().unwrap(), kafka_thread.join().unwrap())
     });
     let mut told = BTreeSet::new();
     for (question, theirs) in kafkas.iter().filter(|(question, theirs)| ours[*question] != **theirs) {
         let only = |one: &[String], other: &[String]| {
             one.iter().filter(|it| !other.contains(it)).take(12).cloned().collect::<Vec<_>>()
         };
-        let (here, there) = (only(&ours[question], theirs), only(theirs, &ours[question]));
+        let here = only(&ours[question], theirs);
+        let there = only(theirs, &ours[question]);
         if told.insert((question.split(' ').next(), here.clone(), there.clone())) {
             eprintln!("{question}: Klamm {here:?}, Kafka {there:?}");
         }
     }
-    println!("{} answers compared", kafkas.len());
-    assert!(told.is_empty(), "answers differ");
+    println!("compared {} responses", kafkas.len());
+    assert!(told.is_empty(), "the responses of Klamm and Kafka differ");
 }
 
 fn is_long() -> bool {
     std::env::var_os("KLAMM_RIGHTS_LONG").is_some()
 }
 
-/// With their types, operations and permissions.
+/// Returns each user's name and ACLs. An ACL is a resource type, an operation and a permission type.
 fn users() -> Vec<(String, Vec<[i8; 3]>)> {
     let all = RIGHTS.map(|(kind, _)| [kind, ALL, ALLOW]).to_vec();
     let mut users = vec![("none".to_owned(), Vec::new()), ("all".to_owned(), all.clone())];
@@ -120,7 +124,9 @@ fn users() -> Vec<(String, Vec<[i8; 3]>)> {
 fn acl(user: &str, [resource_type, operation, permission_type]: [i8; 3]) -> AclCreation {
     let (name, resource_pattern_type) =
         if resource_type == CLUSTER { ("kafka-cluster", 3) } else { ("x-", 4) };
-    let (resource_name, principal, host) = (name.into(), format!("User:{user}").into(), "*".into());
+    let resource_name = name.into();
+    let principal = format!("User:{user}").into();
+    let host = "*".into();
     AclCreation {
         resource_type,
         resource_name,
@@ -133,7 +139,8 @@ fn acl(user: &str, [resource_type, operation, permission_type]: [i8; 3]) -> AclC
 }
 
 fn answers_of(tools: &Tools, is_kafka: bool) -> BTreeMap<String, Vec<String>> {
-    let (folder, address) = (broker::folder(), SocketAddr::from(([127, 0, 0, 1], reserve_port())));
+    let folder = broker::folder();
+    let address = SocketAddr::from(([127, 0, 0, 1], reserve_port()));
     let passwords: String = users().iter().map(|(name, _)| format!(" user_{name}=\"pw\"")).collect();
     let settings = [
         ("log.dirs", &*folder.path().join("data").display().to_string()),
@@ -147,7 +154,7 @@ fn answers_of(tools: &Tools, is_kafka: bool) -> BTreeMap<String, Vec<String>> {
     node.format();
     let _running = (is_kafka.then(|| node.start_kafka()), (!is_kafka).then(|| node.klamm().start()));
     let connections =
-        users().into_iter().map(|(name, _)| (raw::log_in(address, &name, "pw").expect("a user"), name));
+        users().into_iter().map(|(name, _)| (raw::log_in(address, &name, "pw").expect("authenticate"), name));
     let mut matrix =
         Matrix { root: raw::connect(node.address()), users: connections.collect(), answers: BTreeMap::new() };
     matrix
@@ -158,7 +165,7 @@ fn answers_of(tools: &Tools, is_kafka: bool) -> BTreeMap<String, Vec<String>> {
     matrix.answers
 }
 
-/// What one request is about.
+/// The version and the resource of one request.
 struct Case {
     version: i16,
     name: &'static str,
@@ -174,27 +181,30 @@ impl Case {
 struct Matrix {
     root: TcpStream,
     users: Vec<(TcpStream, String)>,
-    /// Empty for that of a super user.
+    /// The normalized responses. An entry is empty if the response equals the super user's.
     answers: BTreeMap<String, Vec<String>>,
 }
 
 impl Matrix {
-    /// Everybody asks, of what is there and what is not.
+    /// Sends the request as every user, for both an existing and an absent resource.
     fn row<R: Request>(&mut self, build: impl Fn(&Case) -> R) {
         let row = self.answers.len();
-        let (api, versions) = (R::API_KEY.name(), R::API_KEY.versions());
-        let (first, last) = (*versions.start().max(R::VERSIONS.start()), *versions.end());
+        let api = R::API_KEY.name();
+        let versions = R::API_KEY.versions();
+        let first = *versions.start().max(R::VERSIONS.start());
+        let last = *versions.end();
         let removes = ["DeleteTopics", "DeleteGroups", "OffsetDelete"].contains(&api);
         for version in (first..=last).filter(|version| is_long() || [first, last].contains(version)) {
             for name in [THERE, ABSENT] {
-                let (mut case, mut of_root) = (Case { version, name, topic_id: Uuid(77) }, Vec::new());
+                let mut case = Case { version, name, topic_id: Uuid(77) };
+                let mut of_root = Vec::new();
                 for user in [None].into_iter().chain((0..self.users.len()).map(Some)) {
                     if name == THERE && (user.is_none() || removes) {
                         case.topic_id = self.provide(THERE);
                     }
                     let stream = user.map_or(&mut self.root, |user| &mut self.users[user].0);
                     let answer = ask(stream, &build(&case), version)
-                        .unwrap_or_else(|| panic!("{api} {version}: closed"));
+                        .unwrap_or_else(|| panic!("{api} v{version}: the broker closed the connection"));
                     let answer = steady_lines(api, &format!("{answer:#?}"));
                     match user {
                         None => of_root = answer,
@@ -210,13 +220,14 @@ impl Matrix {
         }
     }
 
-    /// Sees to it that there are a topic, a group with an offset in it, and a transactional id.
+    /// Ensures that a topic, a group with a committed offset for it, and a transactional ID exist with this
+    /// name. Returns the topic ID.
     fn provide(&mut self, name: &'static str) -> Uuid {
         let root = &mut self.root;
         let create = request! { create_topics::CreateTopicsRequest {
             timeout_ms = 30_000, topics [name = name.into(), num_partitions = 1, replication_factor = 1]
         }};
-        let created = ask(root, &create, 7).expect("answered").topics[0].topic_id;
+        let created = ask(root, &create, 7).expect("a response").topics[0].topic_id;
         wait::until("a topic, a group and a transactional id", || {
             let look = request! { metadata::MetadataRequest {
                 allow_auto_topic_creation = false, topics [name = Some(name.into())]
@@ -246,7 +257,7 @@ impl Matrix {
         })
     }
 
-    /// These and no others, in force when it returns.
+    /// Replaces all ACLs with `creations` and waits until they take effect.
     fn set_acls(&mut self, creations: Vec<AclCreation>) {
         let wait_for = |root: &mut TcpStream, count: usize| {
             let all = request! { describe_acls::DescribeAclsRequest {
@@ -269,7 +280,8 @@ impl Matrix {
         wait_for(&mut self.root, request.creations.len());
     }
 
-    /// Four users ask what they may do with 120 names, eight operations each, and whether they may write anywhere (A6).
+    /// Sets random ACLs. Four users then request their authorized operations on 120 topic names, with eight
+    /// operations each. They also request a producer ID, which checks whether they may write to any topic.
     fn ask_of_random_acls(&mut self, seed: u64) {
         let mut random = Random::of(seed);
         let mut below = |count: usize| random.draw() as usize % count;
@@ -296,13 +308,13 @@ impl Matrix {
         names.into_iter().skip(1).for_each(|name| look.topics.add().name = Some(name.into()));
         let init = request! { init_producer_id::InitProducerIdRequest { transactional_id = None }};
         for (stream, user) in &mut self.users[..4] {
-            let topics = ask(stream, &look, 12).expect("answered").topics.into_iter();
+            let topics = ask(stream, &look, 12).expect("a response").topics.into_iter();
             let mut lines: Vec<_> = topics
                 .map(|it| format!("{:?} {} {}", it.name, it.error_code, it.topic_authorized_operations))
                 .collect();
             lines.push(format!(
-                "refused an id: {}",
-                ask(stream, &init, 4).expect("answered").error_code == 31
+                "producer id denied: {}",
+                ask(stream, &init, 4).expect("a response").error_code == 31
             ));
             lines.sort();
             self.answers.insert(format!("random ACLs of seed {seed} by {user}"), lines);
@@ -310,7 +322,8 @@ impl Matrix {
     }
 }
 
-/// One a field, sorted; of ids only whether there is one.
+/// Returns one sorted line for each field, without the volatile fields. An ID is reduced to whether it is
+/// set.
 fn steady_lines(api: &str, pretty: &str) -> Vec<String> {
     let joined = pretty.lines().map(str::trim).collect::<Vec<_>>().join("\n").replace("(\n", "(");
     let steady = |(field, value): (&str, &str)| match field {
@@ -324,7 +337,7 @@ fn steady_lines(api: &str, pretty: &str) -> Vec<String> {
     lines
 }
 
-/// What [`request`] adds elements to.
+/// A list to which [`request`] can append elements.
 pub(crate) trait List<T> {
     fn add(&mut self) -> &mut T;
 }

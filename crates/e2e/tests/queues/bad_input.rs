@@ -1,4 +1,5 @@
-//! Requests that no client sends get Kafka's errors at Kafka's levels, and change nothing.
+//! Tests that invalid share group requests get the same error codes as on Kafka, at the same level (response
+//! or partition), and change nothing.
 
 use std::net::TcpStream;
 
@@ -17,14 +18,16 @@ use crate::rights::request;
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn bad_requests_of_share_groups_are_answered_as_by_kafka() {
-    let Some(tools) = Tools::need("bad_requests_of_share_groups_are_answered_as_by_kafka") else { return };
-    let [ours, kafkas] = [false, true].map(|is_kafka| {
+fn invalid_share_group_requests_get_the_same_errors_as_on_kafka() {
+    let Some(tools) = Tools::need("invalid_share_group_requests_get_the_same_errors_as_on_kafka") else {
+        return;
+    };
+    let run_scenario = |is_kafka: bool| {
         let folder = broker::folder();
         let settings = [
             ("log.dirs", &*folder.path().join("data").display().to_string()),
             ("group.share.record.lock.duration.ms", "60000"),
-            // Else a Kafka that stalls fences itself, and its locks end.
+            // Otherwise a stalled Kafka broker is fenced, which releases its record locks.
             ("broker.session.timeout.ms", "60000"),
         ];
         let node = Node::new(&tools, folder.path(), Layout::Static, 1, &settings);
@@ -35,7 +38,9 @@ fn bad_requests_of_share_groups_are_answered_as_by_kafka() {
         talk.sessions();
         talk.heartbeats();
         talk.heard
-    });
+    };
+    let ours = run_scenario(false);
+    let kafkas = run_scenario(true);
     println!("{}", kafkas.join("\n"));
     let differences: Vec<_> = ours.iter().zip(&kafkas).filter(|(here, there)| here != there).collect();
     assert!(differences.is_empty(), "{differences:#?}");
@@ -44,7 +49,7 @@ fn bad_requests_of_share_groups_are_answered_as_by_kafka() {
 struct Talk {
     stream: TcpStream,
     topic_id: Uuid,
-    /// Of the next request in the session of member `a`.
+    /// The share session epoch for the next request of member `a`.
     epoch: i32,
     heard: Vec<String>,
 }
@@ -57,7 +62,8 @@ fn heartbeat(member: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
 }
 
 impl Talk {
-    /// Member `a` has the offsets 0 to 4, and `b` has 5 and 6; 7 was never delivered.
+    /// Sets up the group so that member `a` has acquired offsets 0 to 4 and `b` has acquired 5 and 6. Offset
+    /// 7 has never been delivered.
     fn begin(node: &Node<'_>) -> Self {
         clients::create_topic(&node.bootstrap(), "t", 1, &[]);
         let mut stream = raw::connect(node.address());
@@ -109,16 +115,17 @@ impl Talk {
             topics [topic_id = self.topic_id, partitions [acknowledgement_batches = batches.collect()]]
         });
         change(&mut request);
-        let answer = ask(&mut self.stream, &request, 2).expect("an answer");
+        let answer = ask(&mut self.stream, &request, 2).expect("a response");
         self.epoch += i32::from(answer.error_code == 0);
         let of_partitions =
             answer.responses.iter().flat_map(|it| &it.partitions).map(|it| ErrorCode::of(it.error_code));
-        let (whole, of_partitions) = (ErrorCode::of(answer.error_code), Vec::from_iter(of_partitions));
+        let whole = ErrorCode::of(answer.error_code);
+        let of_partitions = Vec::from_iter(of_partitions);
         self.heard.push(format!("{}: acknowledge {said:?}: {whole:?} {of_partitions:?}", self.heard.len()));
     }
 
     fn ask_fetch(&mut self, what: &str, request: ShareFetchRequest) {
-        let answer = ask(&mut self.stream, &request, 2).expect("an answer");
+        let answer = ask(&mut self.stream, &request, 2).expect("a response");
         let partitions = answer.responses.iter().flat_map(|it| &it.partitions).map(|it| {
             let acquired = it
                 .acquired_records
@@ -161,9 +168,9 @@ impl Talk {
         self.acknowledge(first, |it| it.member_id = None);
         self.acknowledge(first, |it| it.group_id = None);
         self.acknowledge(&[(2, 2, &[4])], |it| it.is_renew_ack = true);
-        // Of all that only 1 has counted.
+        // Of all the acknowledgements so far, only the one for offset 1 has taken effect.
         self.acknowledge(&[(0, 0, &[2]), (2, 4, &[2, 3, 0])], |_| {});
-        self.ask_fetch("what was released", self.fetch("a", self.epoch, 2));
+        self.ask_fetch("released records", self.fetch("a", self.epoch, 2));
         self.epoch += 1;
         self.acknowledge(first, |_| {});
         self.acknowledge(first, |_| {});
@@ -172,7 +179,7 @@ impl Talk {
     fn sessions(&mut self) {
         self.ask_fetch("a stale epoch", self.fetch("a", 1, 1));
         self.ask_fetch("no session", self.fetch("c", 1, 1));
-        self.ask_fetch("the end of no session", self.fetch("c", -1, 1));
+        self.ask_fetch("closing a session that does not exist", self.fetch("c", -1, 1));
         self.ask_fetch("no member", self.fetch("", 0, 1));
         let opening = self.fetch("c", 0, 1);
         let changed = |change: fn(&mut ShareFetchRequest)| {
@@ -180,7 +187,7 @@ impl Talk {
             change(&mut request);
             request
         };
-        self.ask_fetch("a renewal that wants records", changed(|it| it.is_renew_ack = true));
+        self.ask_fetch("a renewal that also requests records", changed(|it| it.is_renew_ack = true));
         self.ask_fetch("an unknown topic", changed(|it| it.topics[0].topic_id = Uuid(7)));
         self.ask_fetch("an unknown partition", changed(|it| it.topics[0].partitions[0].partition_index = 9));
         let with_acknowledgements =
@@ -191,7 +198,7 @@ impl Talk {
     fn heartbeats(&mut self) {
         for (what, request) in [
             ("no member", heartbeat("", 0)),
-            ("a long member", heartbeat(&"m".repeat(37), 0)),
+            ("a long member id", heartbeat(&"m".repeat(37), 0)),
             ("no group", ShareGroupHeartbeatRequest { group_id: "".into(), ..heartbeat("m", 0) }),
             ("an empty rack", ShareGroupHeartbeatRequest { rack_id: Some("".into()), ..heartbeat("m", 0) }),
             (
@@ -203,12 +210,12 @@ impl Talk {
                 ShareGroupHeartbeatRequest { group_id: "other".into(), ..heartbeat("m", 1) },
             ),
             ("epoch -2", heartbeat("m", -2)),
-            ("a stranger", heartbeat("m", 1)),
-            ("a stranger leaves", heartbeat("m", -1)),
+            ("an unknown member", heartbeat("m", 1)),
+            ("an unknown member leaves", heartbeat("m", -1)),
             ("joining", heartbeat("m", 0)),
-            ("an invented epoch", heartbeat("m", 99)),
+            ("an epoch that was never assigned", heartbeat("m", 99)),
         ] {
-            let answer = ask(&mut self.stream, &request, 1).expect("an answer");
+            let answer = ask(&mut self.stream, &request, 1).expect("a response");
             self.heard.push(format!("heartbeat, {what}: {:?}", ErrorCode::of(answer.error_code)));
         }
     }

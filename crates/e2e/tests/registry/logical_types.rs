@@ -1,4 +1,5 @@
-//! The client's serializers beside those of Python's `confluent-kafka`, with decimals, dates, times and UUIDs.
+//! Tests that the client's serializers interoperate with those of Python's `confluent-kafka` for decimals,
+//! dates, times and UUIDs.
 
 use klamm_client::schema_registry::SchemaRegistry;
 use klamm_client::{Consumer, Producer, Properties, Record, TopicPartition};
@@ -48,9 +49,8 @@ struct Order {
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn python_and_rust_read_each_other() {
     let name = "registry::logical_types::python_and_rust_read_each_other";
-    let (Some(desk), Some(python)) = (Desk::new(), python::need_with(name, &PYTHON_PACKAGES)) else {
-        return;
-    };
+    let Some(desk) = Desk::new() else { return };
+    let Some(python) = python::need_with(name, &PYTHON_PACKAGES) else { return };
     let broker = desk.options("PLAINTEXT").start();
     let properties = Properties::new().set("bootstrap.servers", broker.bootstrap());
     let registry = SchemaRegistry::new(&broker.registry()).unwrap();

@@ -1,4 +1,4 @@
-//! The rows of the matrix: for each API a request that changes as little as it can.
+//! The rows of the authorization matrix. For each API, a request that changes as little state as possible.
 
 use klamm_e2e::raw::Batch;
 use klamm_protocol::messages::*;
@@ -6,7 +6,7 @@ use klamm_protocol::wire::Records;
 
 use super::{ALL, ALLOW, Case, Matrix, THERE, acl};
 
-/// The id of no producer.
+/// A producer ID that no producer has.
 const NOBODY: i64 = 1 << 40;
 const TRANSACTIONAL: i16 = 0x10;
 
@@ -21,7 +21,7 @@ pub(super) fn ask_all(matrix: &mut Matrix) {
     groups(matrix);
     transactions(matrix);
     cluster(matrix);
-    // Of topics, brokers and groups.
+    // The configuration resource types: topic, broker and group.
     [2, 4, 32].into_iter().for_each(|kind| configs(matrix, kind));
     topics(matrix);
 }
