@@ -1,5 +1,5 @@
-//! The small files of a log directory and of a partition, each lost, emptied, cut or overwritten: a
-//! start makes them anew or goes without, and everything that was acknowledged is there.
+//! Tests that delete, empty, truncate or overwrite each metadata file of a log directory and of a partition.
+//! On startup the broker must rebuild the file or do without it, and must keep every acknowledged record.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,7 @@ const FILES: [&str; 8] = [
 ];
 const DAMAGES: [(&str, Damage); 5] = [
     ("empty", Vec::clear),
-    ("cut", |bytes| bytes.truncate(bytes.len() / 2)),
+    ("truncated", |bytes| bytes.truncate(bytes.len() / 2)),
     ("overwritten", |bytes| bytes.fill(0xa5)),
     ("zeros", |bytes| bytes.fill(0)),
     ("another file", |bytes| *bytes = b"no such thing\n".repeat(400)),
@@ -36,7 +36,7 @@ fn path(file: &str) -> PathBuf {
     Path::new("/data").join(file)
 }
 
-/// Nine records, the first four of which were deleted, in two leader epochs.
+/// Returns a disk with nine records in two leader epochs. The first four records have been deleted.
 fn filled(is_killed: bool) -> Arc<MemoryDisk> {
     let disk = Arc::new(MemoryDisk::default());
     for run in 0..2 {
@@ -61,7 +61,7 @@ fn filled(is_killed: bool) -> Arc<MemoryDisk> {
                 };
                 let request = DeleteRecordsRequest { topics: vec![topic], ..Default::default() };
                 assert_eq!(client.call(&request, 1).await.topics[0].partitions[0].error_code, 0);
-                // Long enough for the checkpoints that are written now and then.
+                // Wait long enough for the periodic checkpoints to be written.
                 host.sleep_until(host.mono().plus_ms(70_000)).await;
             }
             drop(client);
@@ -71,7 +71,7 @@ fn filled(is_killed: bool) -> Arc<MemoryDisk> {
     disk
 }
 
-/// What is left from the log start that was asked for.
+/// Starts a broker, produces `extra_value`, and returns all values from `LOG_START` onwards.
 fn read_and_go_on(disk: Arc<MemoryDisk>, what: &str, more: &str) -> Vec<String> {
     let (seen, _) = sim::run_on(7, disk, |host| async move {
         let running = try_start(&host).await.unwrap_or_else(|error| panic!("{what}: {error}"));
@@ -87,19 +87,19 @@ fn read_and_go_on(disk: Arc<MemoryDisk>, what: &str, more: &str) -> Vec<String> 
 }
 
 #[test]
-fn no_small_file_is_needed_to_find_what_was_acknowledged() {
+fn acknowledged_records_survive_damage_to_any_metadata_file() {
     let mut damaged = 0;
     for is_killed in [false, true] {
         let origin = filled(is_killed);
-        for file in FILES.iter().filter(|file| origin.exists(&path(file)).expect("looked")) {
+        for file in FILES.iter().filter(|file| origin.exists(&path(file)).expect("checks the path")) {
             for (how, damage) in
                 DAMAGES.map(|(how, damage)| (how, Some(damage))).into_iter().chain([("lost", None)])
             {
                 let what = format!("{file} {how}, killed: {is_killed}");
                 let disk = Arc::new(origin.fork());
                 match damage {
-                    Some(damage) => disk.tamper(&path(file), damage).expect("it is there"),
-                    None => disk.remove_file(&path(file)).expect("it is there"),
+                    Some(damage) => disk.tamper(&path(file), damage).expect("the file exists"),
+                    None => disk.remove_file(&path(file)).expect("the file exists"),
                 }
                 damaged += 1;
                 let seen = read_and_go_on(disk.clone(), &what, "once");
@@ -109,13 +109,14 @@ fn no_small_file_is_needed_to_find_what_was_acknowledged() {
             }
         }
     }
-    // A snapshot and the mark are a clean stop's.
+    // The producer snapshot and the clean shutdown marker exist only after a clean shutdown.
     assert!(damaged >= 6 * FILES.len(), "{damaged}");
 }
 
-/// Where no log start ever moves, nothing else would write it again, and every start would complain.
+/// If no log start offset ever moves, nothing else would rewrite the checkpoint, and every startup would
+/// report the damage again.
 #[test]
-fn log_starts_that_could_not_be_read_are_written_again() {
+fn an_unreadable_log_start_offset_checkpoint_is_rewritten() {
     let file = path("log-start-offset-checkpoint");
     let disk = Arc::new(MemoryDisk::default());
     for run in 0..3 {
@@ -130,10 +131,10 @@ fn log_starts_that_could_not_be_read_are_written_again() {
             assert!(running.stop().await);
         });
         if run > 0 {
-            let written = disk.read_file(&file, 1_000).expect("written at the stop");
+            let written = disk.read_file(&file, 1_000).expect("the checkpoint is written at shutdown");
             assert!(written.starts_with(b"0\n"), "run {run}: {written:?}");
         }
         disk.open(&file, OpenMode::Create).expect("opens");
-        disk.tamper(&file, |bytes| *bytes = vec![0xa5; 4]).expect("it is there");
+        disk.tamper(&file, |bytes| *bytes = vec![0xa5; 4]).expect("the file exists");
     }
 }

@@ -1,4 +1,5 @@
-//! Several log directories: which gets what, what a failed one takes with it, and what the others go on with.
+//! Tests with several log directories: how partitions are placed, what goes offline when a directory fails,
+//! and how the other directories keep working.
 
 use std::io;
 use std::path::Path;
@@ -32,7 +33,7 @@ async fn describe(client: &mut Client) -> DescribeLogDirsResponse {
     client.call(&DescribeLogDirsRequest { topics: None }, 5).await
 }
 
-/// Which partitions of `t` lie where; an error in place of a directory's.
+/// Returns each log directory with the partitions that it holds, or with its error code.
 async fn places(client: &mut Client) -> Vec<(String, Result<Vec<i32>, i16>)> {
     let of = |result: &klamm_protocol::messages::describe_log_dirs::DescribeLogDirsResult| {
         let listed = result.topics.iter().flat_map(|topic| &topic.partitions);
@@ -67,7 +68,7 @@ async fn cordon(client: &mut Client, dirs: &str) -> i16 {
 }
 
 #[test]
-fn partitions_spread_and_a_failed_directory_goes_offline_alone_until_a_restart() {
+fn partitions_are_spread_and_only_a_failed_directory_goes_offline_until_a_restart() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
@@ -81,7 +82,7 @@ fn partitions_spread_and_a_failed_directory_goes_offline_alone_until_a_restart()
         }
         faulty.inject(Fault::Write(io::ErrorKind::ReadOnlyFilesystem));
         assert_eq!(produce(&mut client, 1).await, STORAGE_ERROR);
-        // The other partition there, which saw no error of its own.
+        // The other partition in that directory goes offline too, although none of its own writes failed.
         assert_eq!(produce(&mut client, 3).await, STORAGE_ERROR);
         let fetched = client.call(&fetch_request("t", 3, 0, 0), 11).await;
         assert_eq!(fetched.responses[0].partitions[0].error_code, STORAGE_ERROR);
@@ -95,22 +96,25 @@ fn partitions_spread_and_a_failed_directory_goes_offline_alone_until_a_restart()
         client.create_topic("later", 2).await;
         assert_eq!(running.broker().topics.load().by_name("later").unwrap().partitions.load().len(), 2);
         drop(client);
-        assert!(!running.stop().await, "one directory was not stopped cleanly");
+        assert!(!running.stop().await, "one directory should not shut down cleanly");
     });
-    assert!(disk.exists(Path::new("/a/.kafka_cleanshutdown")).unwrap(), "the other one was");
+    assert!(
+        disk.exists(Path::new("/a/.kafka_cleanshutdown")).unwrap(),
+        "the healthy directory should shut down cleanly"
+    );
     assert!(!disk.exists(Path::new("/b/.kafka_cleanshutdown")).unwrap());
     sim::run_on(2, disk, |host| async move {
         let running = start_on(&host, &[]).await;
         let mut client = Client::connect(&host, &running);
         for partition in 0..4 {
-            assert_eq!(produce(&mut client, partition).await, 0, "all are back");
+            assert_eq!(produce(&mut client, partition).await, 0, "all partitions should be online again");
         }
         assert!(leaders(&mut client).await.iter().all(|(leader, _)| *leader == 1));
     });
 }
 
 #[test]
-fn a_failed_directory_with_the_metadata_log_ends_the_broker() {
+fn failure_of_the_metadata_log_directory_stops_the_broker() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     sim::run_on(1, disk, |host| async move {
@@ -136,7 +140,7 @@ fn a_directory_that_cannot_be_read_at_start_is_offline_and_hides_its_partitions(
         drop(client);
         assert!(running.stop().await);
     });
-    // Something else has its name: nothing can be read there.
+    // Replace the directory with a regular file, so that it cannot be read.
     disk.rename(Path::new("/b"), Path::new("/away")).unwrap();
     disk.open(Path::new("/b"), klamm_log::disk::OpenMode::Create).unwrap();
     sim::run_on(2, disk.clone(), |host| async move {
@@ -166,7 +170,7 @@ fn the_directory_with_the_metadata_log_must_be_readable_at_start() {
     let disk = Arc::new(MemoryDisk::default());
     disk.open(Path::new("/a"), klamm_log::disk::OpenMode::Create).unwrap();
     sim::run_on(1, disk, |host| async move {
-        let refused = try_start_on(&host, &[]).await.err().expect("refused").to_string();
+        let refused = try_start_on(&host, &[]).await.err().expect("startup should fail").to_string();
         assert!(refused.contains("/a"), "{refused}");
     });
 }
@@ -178,13 +182,13 @@ fn one_partition_in_two_directories_is_refused() {
         let running = start_on(&host, &[]).await;
         Client::connect(&host, &running).create_topic("t", 1).await;
     });
-    // As a creation leaves it that failed at once.
+    // A partition creation that fails immediately leaves an empty directory like this one.
     disk.create_dir_all(Path::new("/b/t-0")).unwrap();
     sim::run_on(2, disk.clone(), |host| async move {
         let running = start_on(&host, &[]).await;
         assert_eq!(produce(&mut Client::connect(&host, &running), 0).await, 0);
     });
-    assert!(!disk.exists(Path::new("/b/t-0")).unwrap(), "set aside");
+    assert!(!disk.exists(Path::new("/b/t-0")).unwrap(), "the empty directory should be moved aside");
     disk.create_dir_all(Path::new("/b/t-0")).unwrap();
     let of = disk.read_file(Path::new("/a/t-0/partition.metadata"), 99).unwrap();
     disk.write_file_atomically(Path::new("/b/t-0/partition.metadata"), &of).unwrap();
@@ -196,7 +200,7 @@ fn one_partition_in_two_directories_is_refused() {
 }
 
 #[test]
-fn the_controller_learns_where_partitions_lie_and_keeps_it() {
+fn the_controller_records_the_directory_of_each_partition() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk, |host| async move {
         let running = start_on(&host, &[]).await;
@@ -211,7 +215,7 @@ fn the_controller_learns_where_partitions_lie_and_keeps_it() {
 }
 
 #[test]
-fn a_cordoned_directory_takes_nothing_new_and_says_so() {
+fn a_cordoned_directory_gets_no_new_partitions_and_is_reported_as_cordoned() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start_on(&host, &[]).await;
@@ -243,12 +247,16 @@ fn a_cordoned_directory_takes_nothing_new_and_says_so() {
         let running = start_on(&host, &[]).await;
         let image = running.broker().image.load();
         let known = image.brokers().values().next().and_then(|broker| broker.cordoned_directories.clone());
-        assert_eq!(known, Some(running.broker().dirs.online()), "registered with what is cordoned");
+        assert_eq!(
+            known,
+            Some(running.broker().dirs.online()),
+            "the broker should register its cordoned directories"
+        );
     });
 }
 
 #[test]
-fn a_topic_that_was_created_without_room_or_descriptors_gets_its_files_once_there_are_some() {
+fn partition_creation_is_retried_after_running_out_of_space_or_file_descriptors() {
     for is_full in [true, false] {
         let disk = Arc::new(MemoryDisk::default());
         let poor = disk.clone();
@@ -256,7 +264,7 @@ fn a_topic_that_was_created_without_room_or_descriptors_gets_its_files_once_ther
             let running = start_on(&host, &[]).await;
             let mut client = Client::connect(&host, &running);
             if is_full {
-                // The first file that is created is one of the topic's.
+                // The next file to be created belongs to the topic.
                 poor.inject(Fault::Create(io::ErrorKind::StorageFull));
             } else {
                 poor.deny_descriptors(true);
@@ -265,15 +273,18 @@ fn a_topic_that_was_created_without_room_or_descriptors_gets_its_files_once_ther
             assert_eq!(produce(&mut client, 0).await, STORAGE_ERROR);
             poor.clear_faults();
             wait_ms(&host, 5_100).await;
-            assert_eq!(produce(&mut client, 0).await, 0, "it was tried again");
+            assert_eq!(produce(&mut client, 0).await, 0, "the creation should have been retried");
             drop(client);
-            assert!(!running.stop().await, "the next start looks at all logs");
+            assert!(
+                !running.stop().await,
+                "the shutdown should be unclean, so that the next startup checks all logs"
+            );
         });
     }
 }
 
 #[test]
-fn a_full_disk_refuses_appends_keeps_reads_and_heals() {
+fn a_full_disk_rejects_appends_serves_reads_and_recovers() {
     for slack_bytes in 0..90 {
         let disk = Arc::new(MemoryDisk::default());
         let full = disk.clone();
@@ -292,9 +303,9 @@ fn a_full_disk_refuses_appends_keeps_reads_and_heals() {
             }
             assert_eq!(produce(&mut client, 0).await, STORAGE_ERROR);
             let fetched = client.call(&fetch_request("t", 0, 0, 0), 11).await;
-            assert_eq!(values(&fetched).len(), written, "reads go on");
+            assert_eq!(values(&fetched).len(), written, "reads should keep working");
             full.set_capacity_bytes(None);
-            assert_eq!(produce(&mut client, 0).await, 0, "healed without a restart");
+            assert_eq!(produce(&mut client, 0).await, 0, "writes should resume without a restart");
             let fetched = client.call(&fetch_request("t", 0, 0, 0), 11).await;
             assert_eq!(values(&fetched).len(), written + 1);
             drop(client);
@@ -303,9 +314,9 @@ fn a_full_disk_refuses_appends_keeps_reads_and_heals() {
     }
 }
 
-/// So many are closed together: with one sync of their file system.
+/// This many partitions are closed together, with a single sync of their file system.
 #[test]
-fn many_partitions_are_all_there_after_a_clean_stop_and_a_power_cut_behind_it() {
+fn many_partitions_survive_a_clean_shutdown_followed_by_a_power_cut() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let in_page_cache = ["klamm.durability=page_cache".to_owned()];
@@ -313,7 +324,7 @@ fn many_partitions_are_all_there_after_a_clean_stop_and_a_power_cut_behind_it() 
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 60).await;
         for partition in 0..60 {
-            // Written, and flushed by nobody but the stop.
+            // With `acks=1` the record is written, but only the shutdown flushes it.
             let request = ProduceRequest { acks: 1, ..produce_request("t", partition, batch(&["v"])) };
             assert_eq!(base_offset(&client.call(&request, 9).await), 0);
         }
@@ -333,7 +344,7 @@ fn many_partitions_are_all_there_after_a_clean_stop_and_a_power_cut_behind_it() 
 }
 
 #[test]
-fn an_empty_directory_gets_the_id_of_the_environment_and_another_keeps_its_own() {
+fn cluster_id_from_the_environment_applies_only_to_an_empty_directory() {
     const FIRST: &str = "5L6g3nShT-eMCtK--X86sw";
     let disk = Arc::new(MemoryDisk::default());
     for given in [FIRST, "kLaMmPeErKaFkA0000000A", "not an id"] {

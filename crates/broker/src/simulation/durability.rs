@@ -1,4 +1,4 @@
-//! `klamm.durability` and the flush settings, as a power cut sees them.
+//! Tests of which records survive a power cut under `klamm.durability` and the flush settings.
 
 use klamm_log::disk::Fault;
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
@@ -27,11 +27,12 @@ async fn latest(client: &mut Client) -> i64 {
     client.call(&request, 4).await.topics[0].partitions[0].offset
 }
 
-/// What the topic holds after `scenario` and a power cut that takes all that was not flushed.
+/// Returns the values in the topic after `scenario` and a power cut that loses unflushed data.
 fn left_by<F: Future<Output = ()>>(scenario: impl FnOnce(SimHost) -> F) -> Vec<String> {
     let disk = Arc::new(MemoryDisk::default());
     let ((), _) = sim::run_on(1, disk.clone(), scenario);
-    // Of what was not flushed a cut may leave some; the least of ten cuts is what can be relied on.
+    // A power cut may keep some unflushed data, so only the shortest result of ten power cuts counts as
+    // durable.
     let left = (0..10).map(|seed| {
         let after = Arc::new(disk.after_power_cut(seed));
         let read = |host: SimHost| async move {
@@ -40,11 +41,11 @@ fn left_by<F: Future<Output = ()>>(scenario: impl FnOnce(SimHost) -> F) -> Vec<S
         };
         sim::run_on(2, after, read).0
     });
-    left.min_by_key(Vec::len).expect("ten cuts")
+    left.min_by_key(Vec::len).expect("ten results")
 }
 
 #[test]
-fn what_acks_all_acknowledged_survives_a_power_cut() {
+fn records_acknowledged_with_acks_all_survive_a_power_cut() {
     let left = left_by(|host| async move {
         let (_running, mut client) = started(&host, &[]).await;
         client.create_topic("t", 1).await;
@@ -56,7 +57,7 @@ fn what_acks_all_acknowledged_survives_a_power_cut() {
 }
 
 #[test]
-fn with_page_cache_durability_the_last_second_does_not() {
+fn page_cache_durability_can_lose_the_last_second() {
     let left = left_by(|host| async move {
         let (_running, mut client) = started(&host, &["klamm.durability=page_cache"]).await;
         client.create_topic("t", 1).await;
@@ -68,7 +69,7 @@ fn with_page_cache_durability_the_last_second_does_not() {
 }
 
 #[test]
-fn flush_messages_makes_every_answer_wait_and_flush_ms_bounds_the_wait() {
+fn flush_messages_delays_the_response_and_flush_ms_bounds_the_unflushed_time() {
     let by_count = left_by(|host| async move {
         let properties = ["klamm.durability=page_cache", "log.flush.interval.messages=2"];
         let (_running, mut client) = started(&host, &properties).await;
@@ -90,12 +91,13 @@ fn flush_messages_makes_every_answer_wait_and_flush_ms_bounds_the_wait() {
 }
 
 #[test]
-fn whoever_was_told_of_a_record_sees_it_at_the_end_and_nobody_sees_what_a_cut_may_take() {
+fn list_offsets_covers_acknowledged_records_and_fetch_hides_unflushed_ones() {
     sim::run(1, |host| async move {
         let (running, mut client) = started(&host, &[]).await;
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, 1, "a").await, 0);
-        // Not flushed yet: invisible, until somebody asks for the end and waits for it.
+        // The record is not flushed yet. It stays invisible until a ListOffsets request for the latest offset
+        // waits for the flush.
         let mut other = Client::connect(&host, &running);
         assert!(values(&other.call(&fetch_request("t", 0, 0, 0), 11).await).is_empty());
         assert_eq!(latest(&mut client).await, 1);
@@ -104,7 +106,7 @@ fn whoever_was_told_of_a_record_sees_it_at_the_end_and_nobody_sees_what_a_cut_ma
 }
 
 #[test]
-fn a_waiting_fetch_hears_of_a_flush_that_nobody_asked_for() {
+fn a_background_flush_wakes_a_waiting_fetch() {
     sim::run(1, |host| async move {
         let (running, mut client) = started(&host, &[]).await;
         client.create_topic("t", 1).await;
@@ -113,13 +115,16 @@ fn a_waiting_fetch_hears_of_a_flush_that_nobody_asked_for() {
         host.sleep_until(host.mono().plus_ms(50)).await;
         let begun = host.mono();
         assert_eq!(produce(&mut client, 1, "a").await, 0);
-        consumer.receive().await.expect("answered");
-        assert!(host.mono().since_ms(begun) < 100, "within a few milliseconds, not at the end of the wait");
+        consumer.receive().await.expect("receives a response");
+        assert!(
+            host.mono().since_ms(begun) < 100,
+            "the fetch should complete within milliseconds, not at its timeout"
+        );
     });
 }
 
 #[test]
-fn a_failed_flush_is_answered_as_one_and_shows_nothing() {
+fn a_failed_flush_returns_a_storage_error_to_every_waiting_producer() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     sim::run_on(1, disk, |host| async move {
@@ -130,7 +135,7 @@ fn a_failed_flush_is_answered_as_one_and_shows_nothing() {
         let mut other = Client::connect(&host, &running);
         other.send(&produce_request("t", 0, batch(&["b"])), 9).await;
         assert_eq!(produce(&mut client, -1, "c").await, KAFKA_STORAGE_ERROR);
-        let frame = other.receive().await.expect("answered");
+        let frame = other.receive().await.expect("receives a response");
         let (_, body): (_, ProduceResponse) =
             wire::decode_response(frame, ProduceRequest::API_KEY, 9).expect("decodes");
         assert_eq!(body.responses[0].partition_responses[0].error_code, KAFKA_STORAGE_ERROR);

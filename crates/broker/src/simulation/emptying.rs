@@ -1,5 +1,5 @@
-//! A disk that is full to the last byte, with the metadata log on it: whoever gives room back can, at once and after a
-//! stop or a kill.
+//! Tests of freeing space on a completely full disk that also holds the metadata log. Operations that free
+//! space must work immediately, and also after a shutdown or a kill.
 
 use std::path::Path;
 
@@ -13,6 +13,7 @@ const DISK_BYTES: u64 = 16 << 20;
 const VALUE_BYTES: usize = 400_000;
 const HIGH_WATERMARK: i64 = -1;
 
+/// What happens to the broker between filling the disk and freeing space.
 #[derive(Clone, Copy, Debug)]
 enum Before {
     Running,
@@ -21,6 +22,7 @@ enum Before {
     PowerCut,
 }
 
+/// How the test frees disk space.
 #[derive(Clone, Copy, Debug)]
 enum Way {
     DeleteTopics,
@@ -36,14 +38,14 @@ async fn start_here(host: &SimHost) -> (Running<SimHost>, Client) {
 }
 
 fn free_bytes(disk: &MemoryDisk) -> u64 {
-    disk.available_bytes(Path::new("/")).expect("is known")
+    disk.available_bytes(Path::new("/")).expect("reads the free space")
 }
 
-/// Somebody else takes what is left.
+/// Uses up the remaining disk space, as another process might.
 fn take_the_rest(disk: &MemoryDisk) {
-    let ballast = disk.open(Path::new("/ballast"), OpenMode::Create).expect("is there");
-    let rest = vec![1; usize::try_from(free_bytes(disk)).expect("little")];
-    write_all_at(&*ballast, &rest, ballast.len().expect("is known")).expect("there is room");
+    let ballast = disk.open(Path::new("/ballast"), OpenMode::Create).expect("opens the ballast file");
+    let rest = vec![1; usize::try_from(free_bytes(disk)).expect("fits in usize")];
+    write_all_at(&*ballast, &rest, ballast.len().expect("reads the length")).expect("the ballast fits");
     assert_eq!(free_bytes(disk), 0);
 }
 
@@ -77,7 +79,7 @@ async fn fill(host: &SimHost, disk: &MemoryDisk) -> (Running<SimHost>, Client) {
         count += 1;
     }
     assert!(count > 10, "{count}");
-    // The checkpoints know of the topics.
+    // Wait until the checkpoints include the topics.
     pass(host, 1_500).await;
     take_the_rest(disk);
     assert!(!is_taken(&mut client, "kept").await);
@@ -92,7 +94,7 @@ async fn empty(host: &SimHost, disk: &MemoryDisk, client: &mut Client, way: Way)
 }
 
 #[test]
-fn a_disk_without_one_free_byte_is_emptied_by_every_way_and_at_every_time() {
+fn every_reclaim_method_frees_a_completely_full_disk_after_any_interruption() {
     for before in [Before::Running, Before::Stop, Before::Kill, Before::PowerCut] {
         for way in [Way::DeleteTopics, Way::DeleteRecords, Way::Retention] {
             println!("{way:?} after {before:?}");
@@ -116,7 +118,7 @@ fn a_disk_without_one_free_byte_is_emptied_by_every_way_and_at_every_time() {
                     take_the_rest(&disk);
                     disk
                 }
-                // What it takes of the reserve is free.
+                // Any part of the reserve file that the power cut loses becomes free space.
                 Before::PowerCut => Arc::new(disk.after_power_cut(1)),
             };
             let full = left.clone();
@@ -130,9 +132,9 @@ fn a_disk_without_one_free_byte_is_emptied_by_every_way_and_at_every_time() {
     }
 }
 
-/// Each start and each stop takes some of what is kept for them.
+/// Each startup and each shutdown uses some of the space that is reserved for them.
 #[test]
-fn a_full_disk_bears_many_starts() {
+fn a_broker_restarts_many_times_on_a_full_disk() {
     let disk = Arc::new(MemoryDisk::default());
     disk.set_capacity_bytes(Some(DISK_BYTES));
     let full = disk.clone();
@@ -153,9 +155,9 @@ fn a_full_disk_bears_many_starts() {
     });
 }
 
-/// The disk tells no end when the broker starts, so that nothing is kept.
+/// The disk reports no capacity limit when the broker starts, so the broker reserves no space.
 #[test]
-fn without_a_reserve_changes_of_the_metadata_are_refused_one_by_one() {
+fn without_a_reserve_each_metadata_change_fails_while_the_disk_is_full() {
     async fn created(client: &mut Client, name: &str) -> i16 {
         let topic = CreatableTopic {
             name: name.to_owned().into(),
@@ -186,7 +188,7 @@ fn without_a_reserve_changes_of_the_metadata_are_refused_one_by_one() {
 }
 
 #[test]
-fn what_a_stop_cannot_write_in_one_directory_it_writes_in_the_others() {
+fn a_shutdown_that_cannot_write_to_one_directory_still_marks_the_others_clean() {
     let mut unclean = 0;
     for calls in 0..8 {
         let disk = Arc::new(MemoryDisk::default());
@@ -198,7 +200,7 @@ fn what_a_stop_cannot_write_in_one_directory_it_writes_in_the_others() {
         });
         let marked = ["/a", "/b"].map(|dir| {
             let marker = Path::new(dir).join(".kafka_cleanshutdown");
-            usize::from(disk.exists(&marker).expect("is known"))
+            usize::from(disk.exists(&marker).expect("checks the path"))
         });
         assert_eq!(marked.iter().sum::<usize>(), if is_clean { 2 } else { 1 }, "{calls}");
         unclean += usize::from(!is_clean);

@@ -1,8 +1,9 @@
-//! Random transactional producers, repeated requests and power cuts: in the end readers of committed records
-//! see every committed transaction whole and once, in order, and nothing of the others.
+//! Runs random transactional producers with retried requests and power cuts. At the end, a `read_committed`
+//! consumer must see every committed transaction completely, exactly once and in order, and no record of any
+//! other transaction.
 //!
-//! One seed gives one history. What it deliberately does not do: other clients' behaviour, slow or wrong
-//! ones, and several connections of one producer.
+//! Each seed determines one simulation run. The test deliberately does not cover other kinds of clients, slow
+//! or misbehaving clients, or a producer with several connections.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -15,35 +16,35 @@ const PARTITIONS: u64 = 2;
 const PRODUCERS: [&str; 3] = ["x", "y", "z"];
 const LIVES: u64 = 3;
 const SEEDS: u64 = 4;
-/// A life ends somewhere among its transactions.
+/// Bounds on the time from startup to the power cut, which falls somewhere among the transactions.
 const LIFE_MS_MIN: u64 = 20;
 const LIFE_MS_MAX: u64 = 300;
 
-/// How far a transaction came, as its producer knows.
+/// The outcome of a transaction, as far as its producer knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
-    /// It was never asked to be committed.
+    /// The producer never requested a commit.
     Lost,
-    /// It was, and the answer never came.
+    /// The producer requested a commit but received no response.
     Unknown,
     Committed,
 }
 
 struct Written {
     producer: usize,
-    /// In the order in which they were written.
+    /// The values for each partition, in write order.
     values: BTreeMap<i32, Vec<String>>,
     fate: Fate,
 }
 
-/// What outlives the power cuts.
+/// The test state that is kept across power cuts.
 struct Ledger {
     random: u64,
     transactions: Vec<Written>,
 }
 
 impl Ledger {
-    /// SplitMix64.
+    /// Returns a pseudorandom number less than `bound`, using SplitMix64.
     fn draw(&mut self, below: u64) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
@@ -56,10 +57,10 @@ impl Ledger {
 type Shared = Arc<Mutex<Ledger>>;
 
 fn locked(ledger: &Shared) -> MutexGuard<'_, Ledger> {
-    ledger.lock().expect("one thread")
+    ledger.lock().expect("the lock is not poisoned")
 }
 
-/// Transactions until the power goes.
+/// Runs transactions until the power cut.
 async fn produce(host: &SimHost, running: &Running<SimHost>, ledger: &Shared, producer: usize, level: Level) {
     let mut client = TransactionalClient::begin(host, running, PRODUCERS[producer], level).await;
     loop {
@@ -70,13 +71,14 @@ async fn produce(host: &SimHost, running: &Running<SimHost>, ledger: &Shared, pr
         };
         let write_count = 1 + locked(ledger).draw(4);
         for write in 0..write_count {
-            // The clock stands still while anybody works.
+            // Simulated time does not advance while any task is runnable, so the producer has to sleep.
             let pause_ms = locked(ledger).draw(3);
             host.sleep_until(host.mono().plus_ms(pause_ms)).await;
             let value = format!("{number} {write}");
             let (partition, is_repeated) = {
                 let mut ledger = locked(ledger);
-                let (partition, is_repeated) = (ledger.draw(PARTITIONS) as i32, ledger.draw(3) == 0);
+                let partition = ledger.draw(PARTITIONS) as i32;
+                let is_repeated = ledger.draw(3) == 0;
                 let values = &mut ledger.transactions[number].values;
                 values.entry(partition).or_default().push(value.clone());
                 (partition, is_repeated)
@@ -108,11 +110,11 @@ async fn life(host: SimHost, ledger: Shared, level: Level) {
     }
 }
 
-/// Everything that readers of committed records see once nothing is open any more.
+/// Returns, for each partition, the values that a `read_committed` consumer sees once no transaction is open.
 async fn seen(host: SimHost, level: Level) -> Vec<Vec<String>> {
     let running = start_with(&host, &small_internal_topics()).await.expect("starts");
     for id in PRODUCERS {
-        // Ends what its earlier instance left open.
+        // Initializing the producer ends any transaction that its previous instance left open.
         TransactionalClient::begin(&host, &running, id, level).await;
     }
     let mut reader = Client::connect(&host, &running);
@@ -135,8 +137,13 @@ async fn seen(host: SimHost, level: Level) -> Vec<Vec<String>> {
 }
 
 fn check(ledger: &Ledger, seen: &[Vec<String>]) {
-    let number_of =
-        |value: &String| value.split(' ').next().and_then(|n| n.parse::<usize>().ok()).expect("ours");
+    let number_of = |value: &String| {
+        value
+            .split(' ')
+            .next()
+            .and_then(|n| n.parse::<usize>().ok())
+            .expect("the value starts with a transaction number")
+    };
     for (number, transaction) in ledger.transactions.iter().enumerate() {
         let found: BTreeMap<i32, Vec<String>> = (0..)
             .zip(seen)
@@ -160,13 +167,13 @@ fn check(ledger: &Ledger, seen: &[Vec<String>]) {
     for values in seen {
         for producer in 0..PRODUCERS.len() {
             let own = values.iter().map(number_of).filter(|n| ledger.transactions[*n].producer == producer);
-            assert!(own.is_sorted(), "the transactions of a producer keep their order");
+            assert!(own.is_sorted(), "a producer's transactions should appear in order");
         }
     }
 }
 
 #[test]
-fn committed_transactions_are_seen_once_whatever_happens() {
+fn committed_transactions_are_seen_exactly_once_despite_retries_and_power_cuts() {
     let mut committed_count = 0;
     for seed in 0..SEEDS {
         for level in [Level::One, Level::Two] {
@@ -183,5 +190,8 @@ fn committed_transactions_are_seen_once_whatever_happens() {
             committed_count += ledger.transactions.iter().filter(|one| one.fate == Fate::Committed).count();
         }
     }
-    assert!(committed_count as u64 > SEEDS * LIVES * 4, "{committed_count} transactions prove little");
+    assert!(
+        committed_count as u64 > SEEDS * LIVES * 4,
+        "only {committed_count} transactions committed, which is too few for a meaningful test"
+    );
 }

@@ -1,11 +1,13 @@
-//! A flush fails, a supervisor starts the broker again on the same machine, and later the machine starts anew.
+//! Tests in which a flush fails, a supervisor restarts the broker on the same machine, and the machine later
+//! reboots.
 
 use klamm_log::disk::Fault;
 use klamm_protocol::error_code::ErrorCode;
 
 use super::*;
 
-/// Another process on the same machine: it reads what the last one wrote, whether or not the device has it.
+/// Runs `scenario` as a new process on the same machine. It sees everything that the previous process wrote,
+/// whether or not the data reached the device.
 fn restarted<T, F: Future<Output = T>>(disk: &Arc<MemoryDisk>, scenario: impl FnOnce(SimHost) -> F) -> T {
     sim::run_on(1, disk.clone(), scenario).0
 }
@@ -24,7 +26,7 @@ async fn produced(client: &mut Client, value: &str) -> i16 {
 }
 
 #[test]
-fn records_that_are_acknowledged_behind_a_failed_flush_and_a_restart_survive_a_reboot() {
+fn records_acknowledged_after_a_failed_flush_and_a_restart_survive_a_reboot() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     restarted(&disk, |host| async move {
@@ -40,14 +42,14 @@ fn records_that_are_acknowledged_behind_a_failed_flush_and_a_restart_survive_a_r
         let mut client = Client::connect(&host, &running);
         values(&client.call(&fetch_request("t", 0, 0, 0), 11).await)
     };
-    assert_eq!(restarted(&disk, read), ["a", "b"], "the page cache has it, so it counts");
+    assert_eq!(restarted(&disk, read), ["a", "b"], "a record in the page cache should be recovered");
     for seed in 0..10 {
         assert_eq!(rebooted(&disk, seed, read), ["a", "b"], "seed {seed}");
     }
 }
 
 #[test]
-fn a_failed_write_is_noticed_before_a_batch_that_was_refused_for_what_it_says() {
+fn a_failed_write_is_detected_even_if_the_next_batch_is_rejected_as_invalid() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     restarted(&disk, |host| async move {
@@ -61,16 +63,17 @@ fn a_failed_write_is_noticed_before_a_batch_that_was_refused_for_what_it_says() 
             batch.push(sim::WALL_START_MS, None, Some(b"b"), &[]);
             produce_request("t", 0, batch.build())
         };
-        // One round: the second one's sequence does not follow.
+        // Both requests are appended in the same round. The second one is out of sequence.
         client.send(&of_producer(0), 9).await;
         client.send(&of_producer(7), 9).await;
-        let _ = (client.receive().await, client.receive().await);
+        let _ = client.receive().await;
+        let _ = client.receive().await;
         assert!(running.broker().dirs.states().all(|dir| dir.is_offline()));
     });
 }
 
 #[test]
-fn topics_that_are_made_behind_a_failed_flush_of_the_metadata_log_survive_a_reboot() {
+fn topics_created_after_a_failed_flush_of_the_metadata_log_survive_a_reboot() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     restarted(&disk, |host| async move {

@@ -1,5 +1,5 @@
-//! Coordinators while the disk has no room: what groups must write is refused, and nobody else notices; the
-//! coordinator of transactions does not wear itself out.
+//! Tests of the coordinators on a full disk. Group operations that need a write are rejected, and other
+//! operations are unaffected. The transaction coordinator backs off instead of reloading continuously.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ const NOT_COORDINATOR: i16 = 16;
 const MEMBER_ID_REQUIRED: i16 = 79;
 const MINUTE_MS: u64 = 60_000;
 
-/// Of the consumer protocol, in group `new`.
+/// Sends a ConsumerGroupHeartbeat for group `new`. Returns the error code and the member epoch.
 async fn beat(client: &mut Client, epoch: i32) -> (i16, i32) {
     let is_joining = epoch == 0;
     let request = ConsumerGroupHeartbeatRequest {
@@ -71,7 +71,7 @@ async fn heartbeat(client: &mut Client, group: &str, member_id: &str, generation
     client.call(&request, 4).await.error_code
 }
 
-/// A member that is alone in its group, and its group's generation.
+/// Forms a stable group with a single member. Returns the member ID and the generation.
 async fn stable(client: &mut Client, group: &str) -> (String, i32) {
     let asked = join(client, group, "").await;
     assert_eq!(asked.error_code, MEMBER_ID_REQUIRED);
@@ -81,7 +81,7 @@ async fn stable(client: &mut Client, group: &str) -> (String, i32) {
 }
 
 #[test]
-fn a_minute_without_room_costs_no_group_its_coordinator_and_no_member_its_place() {
+fn groups_keep_their_coordinator_and_members_through_a_minute_of_full_disk() {
     let disk = Arc::new(MemoryDisk::default());
     let small = disk.clone();
     sim::run_on(1, disk.clone(), move |host| async move {
@@ -106,12 +106,12 @@ fn a_minute_without_room_costs_no_group_its_coordinator_and_no_member_its_place(
             let deleted = DeleteGroupsRequest { groups_names: vec!["g".into()] };
             let deleted = client.call(&deleted, 2).await.results[0].error_code;
             *refused.entry(deleted).or_default() += 1;
-            // Its leader asks for another round, which cannot be written down.
+            // The group leader triggers a rebalance, whose result cannot be written.
             let joined = join(&mut client, "old", &member).await;
             assert_eq!((joined.error_code, joined.generation_id), (0, generation + 1));
             generation = joined.generation_id;
             *refused.entry(sync(&mut client, "old", &member, generation).await).or_default() += 1;
-            // A coordinator that loads again would say so.
+            // If the coordinator were reloading, these requests would return an error.
             assert_eq!(committed(&host, &mut client, "g").await, Ok(5));
             assert_eq!(beat(&mut client, epoch).await, (0, epoch));
             assert_eq!(heartbeat(&mut client, "calm", &calm, calm_generation).await, 0);
@@ -133,12 +133,16 @@ fn a_minute_without_room_costs_no_group_its_coordinator_and_no_member_its_place(
             let mut client = Client::connect(&host, &running);
             (committed(&host, &mut client, "g").await, committed(&host, &mut client, "a").await)
         });
-        assert_eq!(left, (Ok(7), Ok(-1)), "what was answered counts, and what was refused does not");
+        assert_eq!(
+            left,
+            (Ok(7), Ok(-1)),
+            "acknowledged commits should survive, and rejected ones should not"
+        );
     }
 }
 
 #[test]
-fn a_heartbeat_that_makes_more_than_a_batch_costs_no_group_its_coordinator() {
+fn a_heartbeat_whose_records_exceed_a_batch_does_not_unload_the_coordinator() {
     sim::run(1, |host| async move {
         let configs = [&few_partitions()[..], &["message.max.bytes=1000".to_owned()]].concat();
         let running = start_with(&host, &configs).await.expect("starts");
@@ -162,9 +166,10 @@ fn a_heartbeat_that_makes_more_than_a_batch_costs_no_group_its_coordinator() {
     });
 }
 
-/// Its machine is dropped for what it cannot write; loading it again and again would help nobody.
+/// The coordinator drops its state machine when a write fails. Reloading it continuously would be useless
+/// while the disk is full.
 #[test]
-fn the_coordinator_of_transactions_loads_less_and_less_often_without_room_and_serves_soon_with_it() {
+fn the_transaction_coordinator_backs_off_on_a_full_disk_and_recovers_soon_after() {
     let disk = Arc::new(MemoryDisk::default());
     let small = disk.clone();
     sim::run_on(1, disk, move |host| async move {
@@ -191,7 +196,7 @@ fn the_coordinator_of_transactions_loads_less_and_less_often_without_room_and_se
         }
         small.set_capacity_bytes(None);
         assert_eq!(refused.keys().copied().collect::<Vec<_>>(), [LOADING, NOT_COORDINATOR], "{refused:?}");
-        // Each of these cost a load; without a pause all 600 did.
+        // Each `NOT_COORDINATOR` caused a reload. Without backoff, all 600 requests would cause one.
         assert!(refused[&NOT_COORDINATOR] <= 12, "{refused:?}");
         host.sleep_until(host.mono().plus_ms(8_000)).await;
         assert_eq!(client.call(&request, 4).await.error_code, 0);

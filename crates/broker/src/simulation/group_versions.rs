@@ -1,4 +1,4 @@
-//! The APIs of groups for [`super::versions`]: members that are and are not, topics that are and are not.
+//! The group APIs for [`super::versions`], called with members and topics that exist and that do not.
 
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::ids::Uuid;
@@ -30,10 +30,10 @@ use super::versions::all_versions;
 use super::*;
 
 const TOPICS: [&str; 2] = ["t", "missing"];
-/// A group that is there, one that is not, and none.
+/// An existing group, an unknown group and an empty group ID.
 const GROUPS: [&str; 3] = ["g", "other", ""];
 
-/// Tries all of them. `id` is topic `t`'s.
+/// Calls every version of every group API. `id` is the ID of topic `t`.
 pub(super) async fn groups(host: &SimHost, client: &mut Client, id: Uuid, tried: &mut Vec<i16>) {
     for key_type in [0, 1, 2, 7] {
         all_versions(client, tried, |version| FindCoordinatorRequest {
@@ -43,7 +43,7 @@ pub(super) async fn groups(host: &SimHost, client: &mut Client, id: Uuid, tried:
         })
         .await;
     }
-    // The first question made the topic, whose coordinators load.
+    // The first request created the offsets topic. Wait for its coordinators to load.
     while client.call(&ListGroupsRequest::default(), 4).await.error_code != 0 {
         host.sleep_until(host.mono().plus_ms(10)).await;
     }
@@ -223,7 +223,7 @@ async fn members(client: &mut Client, tried: &mut Vec<i16>) {
         })
         .await;
     }
-    // The same from somebody whom no group knows.
+    // Also send requests from members that no group knows.
     all_versions(client, tried, |version| JoinGroupRequest {
         group_id: Default::default(),
         session_timeout_ms: 1,
