@@ -1,4 +1,5 @@
-//! A connection's turns over the simulated network: what waits is woken, what came whole is handled.
+//! Tests of a connection over the simulated network: waiting requests are woken, and every complete request
+//! is handled.
 
 use bytes::{Bytes, BytesMut};
 use klamm_protocol::ids::PartitionIndex;
@@ -19,7 +20,11 @@ use std::sync::Arc;
 
 fn partition(running: &Running<SimHost>) -> Arc<Partition> {
     let topics = running.broker().topics.load();
-    topics.by_name("t").expect("created").partition(PartitionIndex(0)).expect("open")
+    topics
+        .by_name("t")
+        .expect("the topic exists")
+        .partition(PartitionIndex(0))
+        .expect("the partition is open")
 }
 
 async fn pass(host: &SimHost, ms: u64) {
@@ -31,7 +36,7 @@ fn unacknowledged(topic: &str, records: Bytes) -> ProduceRequest {
 }
 
 fn frame<R: Request>(request: &R, version: i16) -> Bytes {
-    wire::encode_request(request, version, 1, Some("sim")).expect("encodes")
+    wire::encode_request(request, version, 1, Some("sim")).expect("the request encodes")
 }
 
 async fn stored(host: &SimHost, running: &Running<SimHost>) -> Vec<String> {
@@ -41,7 +46,7 @@ async fn stored(host: &SimHost, running: &Running<SimHost>) -> Vec<String> {
 }
 
 #[test]
-fn a_request_behind_a_queued_append_is_answered_without_another_byte() {
+fn a_request_after_a_queued_append_completes_without_further_input() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -54,18 +59,18 @@ fn a_request_behind_a_queued_append_is_answered_without_another_byte() {
         pass(&host, 10).await;
         partition.give_log_back(&host, log);
         let answered = async {
-            client.receive().await.expect("the append");
-            client.receive().await.expect("the metadata");
+            client.receive().await.expect("the produce response arrives");
+            client.receive().await.expect("the metadata response arrives");
         };
         tokio::select! { biased;
             () = answered => {}
-            () = pass(&host, 1_000) => panic!("nobody woke the connection"),
+            () = pass(&host, 1_000) => panic!("the connection was not woken"),
         }
     });
 }
 
 #[test]
-fn more_requests_than_slots_are_all_answered() {
+fn all_requests_complete_when_they_outnumber_the_slots() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -80,33 +85,33 @@ fn more_requests_than_slots_are_all_answered() {
         partition.give_log_back(&host, log);
         let answered = async {
             for _ in 0..count {
-                client.receive().await.expect("answered");
+                client.receive().await.expect("the response arrives");
             }
         };
         tokio::select! { biased;
             () = answered => {}
-            () = pass(&host, 1_000) => panic!("frames were read and forgotten"),
+            () = pass(&host, 1_000) => panic!("buffered frames were never handled"),
         }
     });
 }
 
 #[test]
-fn who_sends_without_acknowledgement_and_goes_is_heard() {
+fn an_acks_0_request_is_stored_if_the_client_disconnects_immediately() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         Client::connect(&host, &running).create_topic("t", 1).await;
         let mut client = Client::connect(&host, &running);
-        // One write, and the end of the stream right behind it.
+        // The end of the stream directly follows a single write.
         client.send_bytes(frame(&unacknowledged("t", batch(&["a"])), 9)).await;
         drop(client);
         assert_eq!(stored(&host, &running).await, ["a"]);
         pass(&host, 10).await;
-        assert_eq!(running.broker().limits.count(), 0, "connections end with their peers");
+        assert_eq!(running.broker().limits.count(), 0, "the connection closes when its peer does");
     });
 }
 
 #[test]
-fn records_behind_a_slow_appender_stop_the_reading_even_unacknowledged() {
+fn a_slow_appender_stops_reading_even_with_acks_0() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -123,7 +128,10 @@ fn records_behind_a_slow_appender_stop_the_reading_even_unacknowledged() {
             let _ = done.send(client);
         });
         pass(&host, 1_000).await;
-        assert!(is_done.try_recv().is_err(), "20 MB wait in memory");
+        assert!(
+            is_done.try_recv().is_err(),
+            "the broker buffered all 20 MB instead of applying backpressure"
+        );
         partition.give_log_back(&host, log);
         pass(&host, 1_000).await;
         assert!(is_done.try_recv().is_ok());
@@ -132,7 +140,7 @@ fn records_behind_a_slow_appender_stop_the_reading_even_unacknowledged() {
 }
 
 #[test]
-fn more_small_requests_than_a_turn_handles_do_not_pile_up_in_memory() {
+fn many_small_requests_do_not_accumulate_in_memory() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -151,7 +159,7 @@ fn more_small_requests_than_a_turn_handles_do_not_pile_up_in_memory() {
 }
 
 #[test]
-fn a_long_poll_ends_with_its_peer() {
+fn a_long_poll_ends_when_the_peer_disconnects() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -166,7 +174,7 @@ fn a_long_poll_ends_with_its_peer() {
 }
 
 #[test]
-fn what_came_before_a_refused_or_broken_request_is_stored() {
+fn requests_before_a_rejected_or_malformed_one_are_stored() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         Client::connect(&host, &running).create_topic("t", 1).await;
@@ -176,14 +184,18 @@ fn what_came_before_a_refused_or_broken_request_is_stored() {
             let mut bytes = BytesMut::from(&frame(&unacknowledged("t", batch(&[value])), 9)[..]);
             bytes.extend_from_slice(&bad);
             client.send_bytes(bytes.freeze()).await;
-            assert_eq!(client.receive().await, None, "the failure is told by closing");
+            assert_eq!(
+                client.receive().await,
+                None,
+                "the broker reports the failure by closing the connection"
+            );
         }
         assert_eq!(stored(&host, &running).await, ["a", "b"]);
     });
 }
 
 #[test]
-fn who_asks_in_the_moment_when_its_time_is_over_is_answered() {
+fn a_request_at_the_idle_timeout_gets_a_response() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -191,26 +203,26 @@ fn who_asks_in_the_moment_when_its_time_is_over_is_answered() {
         let idle_ms_max = running.broker().config.idle_ms_max();
         for _ in 0..3 {
             client.send(&request, 9).await;
-            client.receive().await.expect("it is not idle");
+            client.receive().await.expect("the connection is still open");
             pass(&host, idle_ms_max).await;
         }
         client.send(&request, 9).await;
-        client.receive().await.expect("it is not idle");
+        client.receive().await.expect("the connection is still open");
         pass(&host, idle_ms_max + 1).await;
-        assert!(client.receive().await.is_none(), "it is idle");
+        assert!(client.receive().await.is_none(), "the idle connection is closed");
     });
 }
 
 #[test]
-fn over_max_connections_a_client_waits_for_another_to_go() {
+fn a_client_over_max_connections_waits_for_another_to_disconnect() {
     sim::run(1, |host| async move {
-        let running = start_with(&host, &["max.connections=1".to_owned()]).await.expect("starts");
+        let running = start_with(&host, &["max.connections=1".to_owned()]).await.expect("the broker starts");
         let mut first = Client::connect(&host, &running);
         first.create_topic("t", 1).await;
         let mut second = Client::connect(&host, &running);
         second.send(&ApiVersionsRequest::default(), 2).await;
         tokio::select! { biased;
-            _ = second.receive() => panic!("there are two connections"),
+            _ = second.receive() => panic!("the broker served a second connection"),
             () = pass(&host, 5_000) => {}
         }
         drop(first);
@@ -219,23 +231,24 @@ fn over_max_connections_a_client_waits_for_another_to_go() {
 }
 
 #[test]
-fn connections_begin_no_faster_than_they_may() {
+fn the_connection_creation_rate_is_limited() {
     sim::run(1, |host| async move {
-        let running =
-            start_with(&host, &["max.connection.creation.rate=2".to_owned()]).await.expect("starts");
+        let running = start_with(&host, &["max.connection.creation.rate=2".to_owned()])
+            .await
+            .expect("the broker starts");
         let began = host.mono();
         for _ in 0..10 {
             let mut client = Client::connect(&host, &running);
             client.call(&ApiVersionsRequest::default(), 2).await;
         }
-        // The first second's come at once.
+        // The first second's quota of connections is accepted immediately.
         let took_ms = host.mono().since_ms(began);
         assert!((3_500..=4_500).contains(&took_ms), "{took_ms}");
     });
 }
 
 #[test]
-fn l8_neither_the_brokers_own_listener_nor_who_is_turned_away_uses_up_the_rate_of_connections() {
+fn inter_broker_and_rejected_connections_do_not_count_against_the_creation_rate() {
     let own = [
         "listeners=OWN://127.0.0.1:9092,PLAINTEXT://127.0.0.1:9094",
         "inter.broker.listener.name=OWN",
@@ -245,8 +258,9 @@ fn l8_neither_the_brokers_own_listener_nor_who_is_turned_away_uses_up_the_rate_o
         sim::run(1, |host| async move {
             let settings =
                 settings.iter().chain(&["max.connection.creation.rate=2"]).map(|it| (*it).to_owned());
-            let running = start_with(&host, &Vec::from_iter(settings)).await.expect("starts");
-            let (began, mut clients) = (host.mono(), Vec::new());
+            let running = start_with(&host, &Vec::from_iter(settings)).await.expect("the broker starts");
+            let began = host.mono();
+            let mut clients = Vec::new();
             for _ in 0..10 {
                 let client = clients.push_mut(Client::connect(&host, &running));
                 client.send(&ApiVersionsRequest::default(), 2).await;
@@ -258,28 +272,30 @@ fn l8_neither_the_brokers_own_listener_nor_who_is_turned_away_uses_up_the_rate_o
 }
 
 #[test]
-fn p2_who_does_not_log_in_has_ten_seconds() {
+fn an_unauthenticated_connection_is_closed_after_ten_seconds() {
     sim::run(1, |host| async move {
         let settings = [
             "listener.security.protocol.map=PLAINTEXT:SASL_PLAINTEXT",
             "sasl.enabled.mechanisms=SCRAM-SHA-256",
             "max.connections=1",
         ];
-        let running = start_with(&host, &settings.map(str::to_owned)).await.expect("starts");
-        let (began, _silent) = (host.mono(), Client::connect(&host, &running));
+        let running = start_with(&host, &settings.map(str::to_owned)).await.expect("the broker starts");
+        let began = host.mono();
+        let _silent = Client::connect(&host, &running);
         Client::connect(&host, &running).call(&ApiVersionsRequest::default(), 2).await;
         assert_eq!(host.mono().since_ms(began) / 1_000, 10);
     });
 }
 
 #[test]
-fn o3_a_listener_has_limits_of_its_own() {
+fn per_listener_connection_limits_are_enforced() {
     for limit in ["max.connections=1", "max.connection.creation.rate=1"] {
         sim::run(1, |host| async move {
             let settings =
                 [format!("listener.name.plaintext.{limit}"), "connections.max.idle.ms=1000".to_owned()];
-            let running = start_with(&host, &settings).await.expect("starts");
-            let (began, mut clients) = (host.mono(), Vec::new());
+            let running = start_with(&host, &settings).await.expect("the broker starts");
+            let began = host.mono();
+            let mut clients = Vec::new();
             for _ in 0..5 {
                 let mut client = Client::connect(&host, &running);
                 client.call(&ApiVersionsRequest::default(), 2).await;
@@ -291,12 +307,13 @@ fn o3_a_listener_has_limits_of_its_own() {
     }
 }
 
-/// They announce it all, send a part, and stall: nobody else would ever get memory again.
+/// The clients announce a large request, send part of it and stall. Unless they are disconnected, no other
+/// client ever gets memory.
 #[test]
-fn who_stalls_in_a_large_request_makes_room_for_others() {
+fn clients_that_stall_in_a_large_request_lose_their_memory_to_others() {
     sim::run(1, |host| async move {
         let budget = ["socket.request.max.bytes=1000000", "queued.max.request.bytes=1000000"];
-        let running = start_with(&host, &budget.map(str::to_owned)).await.expect("starts");
+        let running = start_with(&host, &budget.map(str::to_owned)).await.expect("the broker starts");
         let mut stalled = Vec::new();
         for _ in 0..9 {
             let mut client = Client::connect(&host, &running);
@@ -316,7 +333,7 @@ fn who_stalls_in_a_large_request_makes_room_for_others() {
     });
 }
 
-/// So much more than is unpacked on a connection's thread, in a few KiB.
+/// Returns a batch of a few KiB that decompresses to far more than the connection's thread handles.
 fn large_when_unpacked() -> Bytes {
     let mut builder = BatchBuilder::new().codec(Codec::Zstd);
     builder.push(sim::WALL_START_MS, None, Some(&vec![b'x'; 900_000]), &[]);
@@ -324,7 +341,7 @@ fn large_when_unpacked() -> Bytes {
 }
 
 #[test]
-fn a_large_compressed_batch_is_unpacked_aside_and_keeps_its_place() {
+fn a_large_compressed_batch_is_offloaded_and_keeps_its_order() {
     let ((), trace) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -333,18 +350,18 @@ fn a_large_compressed_batch_is_unpacked_aside_and_keeps_its_place() {
             client.send(&produce_request("t", 0, records), 9).await;
         }
         for expected in 0..4 {
-            let frame = client.receive().await.expect("answered");
+            let frame = client.receive().await.expect("the response arrives");
             let (_, body): (_, ProduceResponse) =
-                wire::decode_response(frame, ProduceRequest::API_KEY, 9).expect("decodes");
+                wire::decode_response(frame, ProduceRequest::API_KEY, 9).expect("the response decodes");
             let partition = &body.responses[0].partition_responses[0];
             assert_eq!((partition.error_code, partition.base_offset), (0, expected));
         }
-        // Nobody waits for an answer, and the peer is gone before it is unpacked.
+        // With acks=0, the peer disconnects before the batch has been decompressed.
         client.send(&unacknowledged("t", large_when_unpacked()), 9).await;
         drop(client);
         pass(&host, 100).await;
         assert_eq!(partition(&running).view.limits().end.offset.0, 5);
-        assert!(running.stop().await, "stops cleanly");
+        assert!(running.stop().await, "the broker stops cleanly");
     });
     assert_eq!(trace.iter().filter(|event| event.contains("offload Cpu")).count(), 3, "{trace:?}");
 }

@@ -1,4 +1,4 @@
-//! What a controller serves, and who answers it.
+//! The APIs that a controller serves, and their handlers.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,12 +17,12 @@ use crate::request::{CloseReason, Frame, Handled};
 use crate::security::Access;
 use klamm_host::Host;
 
-/// Each API with its handler: what is listed here is advertised and dispatched.
+/// Maps each API to its handler. Every API listed here is both advertised and dispatched.
 macro_rules! serve {
     ($($api:ident => $handler:path;)*) => {
-        const OWN: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api),*];
+        const CONTROLLER_APIS: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api),*];
 
-        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, asker: &Arc<Asker>, access: Option<Access>, frame: Frame) -> Handled {
+        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, client: &Arc<Asker>, access: Option<Access>, frame: Frame) -> Handled {
             match frame.api {
                 ApiKey::ApiVersions => api_versions(node, frame),
                 ApiKey::Envelope => envelope::handle(node, access, frame),
@@ -31,9 +31,9 @@ macro_rules! serve {
                     answer(node.clone(), access, frame, |node, request| quorum::describe::<H>(node, request, version))
                 }
                 $(ApiKey::$api => answer(node.clone(), access, frame, $handler),)*
-                api if ADMINISTERED.contains(&api) => match envelope::administer(node, asker, access, frame, false) {
+                api if ADMINISTERED.contains(&api) => match envelope::administer(node, client, access, frame, false) {
                     Some(handled) => handled,
-                    None => Handled::Close(CloseReason::NoController("another one leads".to_owned())),
+                    None => Handled::Close(CloseReason::NoController("this node is not the active controller".to_owned())),
                 },
                 other => Handled::Close(CloseReason::NotServed(other.name().to_owned())),
             }
@@ -62,9 +62,10 @@ serve! {
     AllocateProducerIds => deciding::allocate_producer_ids;
 }
 
-/// Every API that a controller serves.
+/// Returns every API that a controller serves.
 pub(super) fn served() -> &'static [ApiKey] {
-    static ALL: LazyLock<Vec<ApiKey>> = LazyLock::new(|| OWN.iter().chain(ADMINISTERED).copied().collect());
+    static ALL: LazyLock<Vec<ApiKey>> =
+        LazyLock::new(|| CONTROLLER_APIS.iter().chain(ADMINISTERED).copied().collect());
     &ALL
 }
 

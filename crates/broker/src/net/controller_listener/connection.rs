@@ -1,7 +1,9 @@
-//! Connections to a controller: one request after the other, each answered before the next is read.
+//! Connections to the controller listener. Requests are handled one at a time: each response is sent before
+//! the next request is read.
 //!
-//! Users who are not nodes may be able to log in here. So this listener has budgets like a broker's, and its connection slots
-//! are shared fairly: among addresses before the login, and among users after it.
+//! Users other than nodes may be able to authenticate here. The listener therefore has memory budgets like a
+//! broker's, and shares its connection slots fairly: among addresses before authentication, and among users
+//! after it.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -44,7 +46,7 @@ pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, mut listener: 
                 }
             },
             Err(error) => {
-                tracing::warn!(%error, "the controller cannot accept a connection; trying again");
+                tracing::warn!(%error, "the controller listener failed to accept a connection; retrying");
                 node.host.sleep_until(node.host.mono().plus_ms(ACCEPT_RETRY_MS)).await;
             }
         }
@@ -55,11 +57,13 @@ fn take_slot<H: Host>(node: &ControllerNode<H>, owner: Arc<str>) -> Result<Holdi
     let mut slot = node.connection_slots.holding(owner);
     match slot.try_grow(1, node.host.mono(), true) {
         true => Ok(slot),
-        false => Err(CloseReason::Refused(format!("{CONNECTIONS_MAX} connections are open"))),
+        false => {
+            Err(CloseReason::Refused(format!("the limit of {CONNECTIONS_MAX} connections has been reached")))
+        }
     }
 }
 
-/// Runs `work` unless `holding` is evicted first.
+/// Runs `work`, and cancels it if `reservation` is evicted first.
 fn unless_evicted<T, F: Future<Output = Result<T, CloseReason>>>(
     holding: &Holding,
     work: F,
@@ -79,7 +83,8 @@ async fn serve<H: Host>(
     peer: PeerAddress,
     slot: Holding,
 ) {
-    // Users are among a cluster's first records, which its controllers agree on by this listener.
+    // There may be no image yet: the users are among the cluster's first records, and the controllers
+    // replicate those through this listener.
     let image = || {
         let observed = node.observed.borrow();
         (observed.has_caught_up && !observed.image.is_empty()).then(|| Arc::new(observed.image.clone()))
@@ -129,22 +134,25 @@ struct Connection<'a, H: Host> {
     node: &'a Arc<ControllerNode<H>>,
     channel: Channel<H::Transport>,
     input: Input,
-    /// Its part of the memory for responses.
+    /// This connection's share of the response memory budget.
     memory: Holding,
     session: Session,
     lease: Option<Box<Lease>>,
-    /// The last request had a node's rights. A node's idle connection stays open, so that an election finds it usable.
+    /// Whether the last request had the `ClusterAction` permission, which marks the peer as a node. A node's
+    /// idle connection stays open, so that it is ready for an election.
     is_node: bool,
 }
 
 impl<H: Host> Connection<'_, H> {
-    /// `heard` is the broker whose heartbeats come by this connection.
+    /// Serves requests until the peer disconnects. Sets `heartbeat_broker` to the broker whose heartbeats
+    /// arrive on this connection.
     async fn answer_all(
         &mut self,
         entrance: &Entrance<'_, H>,
         heard: &mut Option<NodeId>,
     ) -> Result<(), CloseReason> {
-        let (node, asker) = (self.node, self.session.asker.clone());
+        let node = self.node;
+        let asker = self.session.asker.clone();
         while let Some(bytes) = self.read_frame().await? {
             let frame = Frame::parse(bytes, apis::served(), node.config.response_bytes_max)?;
             self.reserve(frame.cost_bytes).await?;
@@ -166,7 +174,8 @@ impl<H: Host> Connection<'_, H> {
         Ok(())
     }
 
-    /// The next request without its length, or `None` if the peer has closed the connection.
+    /// Reads the next request without its length prefix. Returns `None` if the peer has closed the
+    /// connection.
     async fn read_frame(&mut self) -> Result<Option<Bytes>, CloseReason> {
         let host = &self.node.host;
         let dismissal = Arc::<Dismissal>::default();
@@ -215,7 +224,7 @@ impl<H: Host> Connection<'_, H> {
         let since = host.mono();
         let mut unfinished: Option<UnfinishedRequest> = None;
         while !self.memory.try_grow(cost_bytes, host.mono(), host.mono().since_ms(since) >= PATIENCE_MS) {
-            // The request keeps its own memory meanwhile, which others may need.
+            // The waiting request keeps its request memory, which other connections may need.
             let begin = || self.node.unfinished.begin(self.memory.owner(), since, Arc::default());
             let request = unfinished.get_or_insert_with(begin);
             self.input.report(request, host.mono(), false);

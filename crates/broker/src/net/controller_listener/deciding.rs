@@ -1,4 +1,4 @@
-//! What brokers and other controllers ask of the one that decides.
+//! Handlers for the requests that brokers and other controllers send to the active controller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use klamm_protocol::messages::alter_partition::{
     self, AlterPartitionRequest, AlterPartitionResponse, ResponseTopicData,
 };
 use klamm_protocol::messages::assign_replicas_to_dirs::{
-    self as places, AssignReplicasToDirsRequest, AssignReplicasToDirsResponse,
+    self as assign, AssignReplicasToDirsRequest, AssignReplicasToDirsResponse,
 };
 use klamm_protocol::messages::broker_heartbeat::{BrokerHeartbeatRequest, BrokerHeartbeatResponse};
 use klamm_protocol::messages::broker_registration::{BrokerRegistrationRequest, BrokerRegistrationResponse};
@@ -37,14 +37,20 @@ use crate::kraft::withdrawal;
 use klamm_host::Host;
 
 impl<H: Host> ControllerNode<H> {
-    /// The controller's answer, or NOT_CONTROLLER: another one has to be asked.
+    /// Calls the active controller. Fails with NOT_CONTROLLER if the sender must try another node.
     pub(super) async fn decide<A>(&self, question: Question<A>) -> Result<A, ErrorCode> {
         let active = self.active().ok_or(ErrorCode::NotController)?;
         active.ask(question).await.map_err(|_| ErrorCode::NotController)
     }
 
-    /// True if the process that was this broker before is gone: its directories, which it would have locked, are the new
-    /// one's; no heartbeats come from it, and nobody answers where it listened. Else its session has to end first (B5).
+    /// Returns whether the broker's previous process is known to be dead. Otherwise its session must expire
+    /// before the new process can register.
+    ///
+    /// All of the following must hold:
+    ///
+    /// - The new process has the previous one's directories, which a live process would have locked.
+    /// - The previous process has no heartbeat connection.
+    /// - Its listener does not accept connections.
     async fn has_replaced_a_dead_process(&self, command: &RegisterBroker) -> bool {
         let Some(active) = self.active() else { return false };
         let image = self.observed.borrow().image.clone();
@@ -127,7 +133,8 @@ pub(super) async fn register_controller<H: Host>(
         .features
         .iter()
         .map(|feature| {
-            let (level_min, level_max) = (feature.min_supported_version, feature.max_supported_version);
+            let level_min = feature.min_supported_version;
+            let level_max = feature.max_supported_version;
             (feature.name.to_string(), FeatureRange { level_min, level_max })
         })
         .collect_ordered();
@@ -276,21 +283,21 @@ pub(super) async fn assign_replicas<H: Host>(
             Some(_) => ErrorCode::None,
         }
     };
-    let topics = |topics: &[places::RequestTopicData]| {
-        let partitions = |topic: &places::RequestTopicData| {
-            let each = topic.partitions.iter().map(|partition| places::ResponsePartitionData {
+    let topics = |topics: &[assign::RequestTopicData]| {
+        let partitions = |topic: &assign::RequestTopicData| {
+            let each = topic.partitions.iter().map(|partition| assign::ResponsePartitionData {
                 partition_index: partition.partition_index,
                 error_code: partition_error(topic.topic_id, partition.partition_index).code(),
             });
             each.collect()
         };
-        let each = topics.iter().map(|topic| places::ResponseTopicData {
+        let each = topics.iter().map(|topic| assign::ResponseTopicData {
             topic_id: topic.topic_id,
             partitions: partitions(topic),
         });
         each.collect()
     };
-    let directories = request.directories.iter().map(|directory| places::ResponseDirectoryData {
+    let directories = request.directories.iter().map(|directory| assign::ResponseDirectoryData {
         id: directory.id,
         topics: topics(&directory.topics),
     });

@@ -1,7 +1,10 @@
-//! A controller sees to its own entry among the voters: it tells where it listens (Q30), asks for a vote, and takes the
-//! place of a disk that it has lost.
+//! Keeps this controller's entry in the voter set up to date.
 //!
-//! A process that has voted asks no more: who is removed stays so until its next start.
+//! The controller updates its endpoints, requests to be added as a voter (auto-join), and removes the entry
+//! of a disk that it has lost.
+//!
+//! A process that has been a voter does not auto-join again. A removed controller therefore stays removed
+//! until it is restarted.
 
 use std::sync::Arc;
 
@@ -17,18 +20,18 @@ use crate::kraft::observed::Observed;
 use crate::kraft::remote::RemoteController;
 use klamm_host::Host;
 
-/// Another node's change is soon committed.
+/// The retry delay. It is short because a conflicting change by another node commits quickly.
 const RETRY_MS: u64 = 100;
-/// So long a change may take.
+/// The timeout of one voter change.
 const CHANGE_MS_MAX: u64 = 5_000;
-/// Refusals in a row that are nothing to tell of.
+/// The number of consecutive failures after which a warning is logged.
 const QUIET_REFUSALS: usize = 20;
 
-/// What this controller asks the leader for.
+/// A change to the voter set that this controller requests from the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wish {
     Add,
-    /// The voter with its id and this other directory.
+    /// Remove the voter that has this node's id but the given, different directory id.
     Remove(DirectoryId),
     Update(LeaderEpoch),
 }
@@ -37,23 +40,28 @@ enum Wish {
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, own: Voter, mut joins: bool) {
     let leader = node.remote(CHANGE_MS_MAX);
     let mut observed = node.observed.clone();
-    let (mut granted, mut refusals) = (None, 0);
+    let mut granted = None;
+    let mut refusals = 0;
     loop {
-        let wish = wish(&observed.borrow_and_update(), &own, &mut joins);
-        let is_told = matches!(wish, Some(Wish::Update(_))) && wish == granted;
-        let Some(wish) = wish.filter(|_| !is_told) else {
+        let change = wish(&observed.borrow_and_update(), &own, &mut joins);
+        let is_told = matches!(change, Some(Wish::Update(_))) && change == granted;
+        let Some(change) = change.filter(|_| !is_told) else {
             match observed.changed().await {
                 Ok(()) => continue,
                 Err(_) => return,
             }
         };
-        match ask(&leader, &node.cluster_id, &own, wish).await {
-            Ok(()) => (granted, refusals) = (Some(wish), 0),
+        match ask(&leader, &node.cluster_id, &own, change).await {
+            Ok(()) => {
+                granted = Some(change);
+                refusals = 0;
+            }
             Err(why) => {
                 refusals += 1;
                 if refusals == QUIET_REFUSALS {
                     tracing::warn!(
-                        "the quorum does not take this controller as a voter, which goes on asking: {why}"
+                        "cannot add or update this controller in the quorum's voter set; still \
+                         retrying: {why}"
                     );
                 }
             }
@@ -87,7 +95,8 @@ async fn ask<H: Host>(
     wish: Wish,
 ) -> Result<(), String> {
     let cluster_id = Some(cluster_id.to_owned().into());
-    let (voter_id, voter_directory_id) = (own.node.0, own.directory.0);
+    let voter_id = own.node.0;
+    let voter_directory_id = own.directory.0;
     let endpoints =
         own.endpoints.clone().into_iter().map(|(name, host, port)| (name.into(), host.into(), port));
     let answer = match wish {

@@ -1,7 +1,7 @@
-//! What clients ask a controller through their broker (KIP-590).
+//! Envelope (KIP-590): client requests that a broker forwards to the controller.
 //!
-//! Where this node does not lead, or has ceased to before the answer was certain, the envelope itself says NOT_CONTROLLER:
-//! the broker asks the next one.
+//! If this node is not the leader, or loses leadership before the outcome is certain, the envelope itself
+//! fails with NOT_CONTROLLER. The broker then retries with the next leader.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use klamm_security::acl::Asker;
 use super::{ControllerNode, apis};
 use crate::broker::account::Account;
 use crate::handlers::context::AdminContext;
-use crate::handlers::{ADMINISTERED, FORWARDED, administer as answer};
+use crate::handlers::{ADMINISTERED, FORWARDED, administer as run_admin_handler};
 use crate::kraft::applier::values;
 use crate::kraft::client::ControllerClient;
 use crate::request::{Frame, Handled};
@@ -37,7 +37,7 @@ pub(super) fn handle<H: Host>(
     let refused = move |error: ErrorCode| {
         meta.reply(&EnvelopeResponse { error_code: error.code(), ..Default::default() })
     };
-    // Who sends an envelope says whose rights count.
+    // The sender chooses the principal that is authorized, so it needs the `ClusterAction` permission.
     if let Some(Err(error)) = access.map(|access| access.cluster(Operation::ClusterAction)) {
         return refused(error);
     }
@@ -50,7 +50,8 @@ pub(super) fn handle<H: Host>(
     if !FORWARDED.contains(&embedded.api) {
         return refused(ErrorCode::InvalidRequest);
     }
-    // The quorum's own answers hold whoever leads: a leader that is removed ends with its answer.
+    // Responses of the quorum APIs stay valid after a leader change, because a leader that is removed from
+    // the voters resigns as it responds.
     let is_decided = ADMINISTERED.contains(&embedded.api);
     let Some(active) = node.active() else { return refused(ErrorCode::NotController) };
     let Ok(access) = node.access(&asker, &embedded) else {
@@ -73,7 +74,7 @@ pub(super) fn handle<H: Host>(
     }))
 }
 
-/// Answers what a controller decides for clients; `None` if another one does.
+/// Handles a client's admin request on the active controller. Returns `None` if that is on another node.
 pub(super) fn administer<H: Host>(
     node: &ControllerNode<H>,
     asker: &Arc<Asker>,
@@ -90,7 +91,7 @@ pub(super) fn administer<H: Host>(
     if !is_forwarded
         && access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
     {
-        // A broker that creates a topic has charged whoever needed it.
+        // A broker that auto-creates a topic has already charged the client that needed it.
         account = Account::default();
     }
     let cx = AdminContext::<H> {
@@ -105,7 +106,7 @@ pub(super) fn administer<H: Host>(
         image: Arc::new(image),
         version: frame.header.api_version,
     };
-    Some(answer(cx, frame))
+    Some(run_admin_handler(cx, frame))
 }
 
 fn asker_of(request: &EnvelopeRequest) -> Option<Asker> {

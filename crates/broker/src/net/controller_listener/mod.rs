@@ -1,8 +1,8 @@
-//! A controller of a quorum, as other nodes meet it: its listener, and what is answered there.
+//! The controller listener, which serves the other nodes of the cluster.
 //!
-//! Questions about the metadata log go to the task that has it ([`member`](crate::kraft::member)); what a controller
-//! decides, to the one that leads ([`active`](crate::kraft::active)), which says NOT_CONTROLLER when that is another
-//! node. Deliberately absent: clients, which ask brokers.
+//! Requests about the metadata log go to the task that owns the log ([`member`](crate::kraft::member)).
+//! Controller operations go to the [`active`](crate::kraft::active) controller, and fail with NOT_CONTROLLER
+//! if that is on another node. Ordinary clients do not use this listener; they connect to brokers.
 
 mod apis;
 mod connection;
@@ -37,48 +37,49 @@ use crate::request::{CloseReason, Frame};
 use crate::security::{Access, Authorizing, Caller, Security};
 use klamm_host::Host;
 
-/// The pause after a failed accept, as on other listeners.
+/// The delay after a failed accept, as on the other listeners.
 const ACCEPT_RETRY_MS: u64 = 100;
-/// Connections at once; every node of a cluster needs a few.
+/// The maximum number of open connections. Every node of a cluster needs a few.
 const CONNECTIONS_MAX: usize = 10_000;
 
-/// Which quorum, and which of its controllers.
+/// The identity of a controller and of its quorum.
 pub(crate) struct QuorumIdentity {
     pub(crate) cluster_id: String,
-    /// As what it votes, or would.
+    /// The identity with which this controller votes, or would vote once it has joined.
     pub(crate) voter: Voter,
-    /// It asks for a vote if it has none.
+    /// Whether the controller requests to be added to the voters if it is not one.
     pub(crate) joins: bool,
     pub(crate) security: Arc<Security>,
-    /// As what this process registers.
+    /// The registration that this process sends to the active controller.
     pub(crate) own: NodeRegistration,
 }
 
-/// What its connections share.
+/// The state that the listener's connections and tasks share.
 pub(crate) struct ControllerNode<H: Host> {
     host: H,
     cluster_id: String,
     config: Arc<BrokerConfig>,
     security: Arc<Security>,
     authorizing: Option<Authorizing>,
-    /// Partitions are counted here for the whole cluster.
+    /// The quotas. The controller enforces the partition mutation quota for the whole cluster.
     quotas: Quotas,
     connection_slots: Arc<FairBudget>,
-    /// These are not the broker's budgets, so that its clients cannot hold up the quorum.
+    /// These budgets are separate from the broker's, so that its clients cannot stall the quorum.
     request_memory: Arc<MemoryBudget>,
     response_memory: Arc<FairBudget>,
     unfinished: Arc<UnfinishedRequests>,
     asked: mpsc::Sender<Asked>,
     active: watch::Receiver<Option<ActiveController>>,
     observed: watch::Receiver<Observed>,
-    /// Who lives, as the controller of an epoch has heard.
+    /// The liveness of the brokers, as seen by the active controller of this epoch.
     liveness: Mutex<(LeaderEpoch, Liveness)>,
-    /// By which a broker was heard.
+    /// Notified when a connection that carried a broker's heartbeats closes.
     connection_closed: Notify,
 }
 
 impl<H: Host> ControllerNode<H> {
-    /// Answers on `listener` from here on, until `member` ends; registers this process.
+    /// Serves `listener` until `member` stops. Also registers this process and starts the controller's
+    /// periodic tasks.
     pub(crate) fn start(
         host: &H,
         config: Arc<BrokerConfig>,
@@ -123,30 +124,30 @@ impl<H: Host> ControllerNode<H> {
         host.spawn("controller listener", connection::accept(node, listener));
     }
 
-    /// The controller that decides, if it is this one.
+    /// Returns the active controller, if it runs on this node.
     fn active(&self) -> Option<ActiveController> {
         self.active.borrow().clone().filter(|active| !active.has_ended())
     }
 
-    /// Who lives, as this epoch's controller knows.
+    /// Runs `action` on the broker liveness of `epoch`. The liveness is reset when the epoch changes.
     fn with_liveness<T>(&self, epoch: LeaderEpoch, look: impl FnOnce(&mut Liveness) -> T) -> T {
-        let mut liveness = self.liveness.lock().expect("nothing panics in here");
+        let mut liveness = self.liveness.lock().expect("the liveness lock is not poisoned");
         if liveness.0 != epoch {
             *liveness = (epoch, Liveness::new(self.config.broker_session_timeout_ms, self.host.mono()));
         }
         look(&mut liveness.1)
     }
 
-    /// The unfenced brokers that this controller has not heard from lately.
+    /// Returns the unfenced brokers that have not sent a heartbeat to this controller recently.
     fn silent_brokers(&self) -> Vec<NodeId> {
         let Some(active) = self.active() else { return Vec::new() };
         let image = self.observed.borrow().image.clone();
         self.with_liveness(active.epoch, |liveness| liveness.silent(self.host.mono(), &image))
     }
 
-    /// The connection is closed by which `broker` was heard.
+    /// Records that the connection which carried `broker`'s heartbeats has closed.
     fn close(&self, broker: NodeId) {
-        self.liveness.lock().expect("nothing panics in here").1.close(broker);
+        self.liveness.lock().expect("the liveness lock is not poisoned").1.close(broker);
         self.connection_closed.notify_one();
     }
 
@@ -154,23 +155,25 @@ impl<H: Host> ControllerNode<H> {
         self.security.caller(self.config.controller_listener_name.as_deref())
     }
 
-    /// The rights of a request. Before the ACLs are known only super users have any (S12); others are to come again.
+    /// Returns the permissions for a request. Until the ACLs are loaded, only super users are served, and
+    /// other clients must reconnect later.
     fn access(&self, asker: &Arc<Asker>, frame: &Frame) -> Result<Option<Access>, CloseReason> {
         let Some(authorizing) = &self.authorizing else { return Ok(None) };
         let observed = self.observed.borrow();
         let access = authorizing.access(asker.clone(), Arc::new(observed.image.clone()), frame);
         if !observed.has_caught_up && !access.is_super_user() {
             return Err(CloseReason::Refused(format!(
-                "no ACL is known yet, and super.users does not name {:?}",
+                "the ACLs are not loaded yet, and {:?} is not listed in super.users",
                 asker.principal
             )));
         }
         Ok(Some(access))
     }
 
-    /// Asks whichever controller leads, as brokers do.
+    /// Returns a client for the active controller, like the one that brokers use.
     fn remote(&self, answer_timeout_ms: u64) -> RemoteController<H> {
-        let (cluster_id, observed) = (self.cluster_id.clone(), self.observed.clone());
+        let cluster_id = self.cluster_id.clone();
+        let observed = self.observed.clone();
         RemoteController::new(
             self.host.clone(),
             self.config.node_id,
@@ -181,7 +184,7 @@ impl<H: Host> ControllerNode<H> {
         )
     }
 
-    /// Has the controller decide the same again and again, while it is this one (C6).
+    /// Sends a request to the controller at a fixed interval, whenever this node is the active controller.
     async fn every<A>(self: Arc<Self>, interval_ms: u64, question: impl Fn() -> questions::Question<A>) {
         loop {
             let next = self.host.mono().plus_ms(interval_ms);
@@ -190,12 +193,12 @@ impl<H: Host> ControllerNode<H> {
                 () = self.host.sleep_until(next) => {}
             }
             if let Some(active) = self.active() {
-                // Whoever leads next looks itself.
+                // Errors are ignored, because the next leader runs the same periodic task.
                 let _ = active.ask(question()).await;
             }
         }
     }
 }
 
-/// The peer of a connection, for logs.
+/// The address of a connection's peer, for logging.
 type PeerAddress = SocketAddr;

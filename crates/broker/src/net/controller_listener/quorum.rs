@@ -1,4 +1,4 @@
-//! What the nodes of a quorum, and those who follow it, ask about the metadata log.
+//! Handlers for the requests that voters and observers send about the metadata log.
 
 use std::sync::Arc;
 
@@ -28,26 +28,27 @@ use klamm_host::Host;
 
 /// The endpoint type of a controller's listener.
 const ENDPOINT_CONTROLLER: i8 = 2;
-/// Earlier answers to DescribeQuorum have no fields for directories and endpoints.
+/// The first DescribeQuorum version whose response has directory ids and endpoints.
 const DESCRIBE_ENDPOINTS_VERSION_MIN: i16 = 2;
 
 impl<H: Host> ControllerNode<H> {
     async fn ask_member(&self, request: Request) -> Result<Response, CloseReason> {
         let (asker, answer) = oneshot::channel();
-        let gone = || CloseReason::NoController("the metadata log failed, or this node stops".to_owned());
+        let gone =
+            || CloseReason::NoController("the metadata log failed, or this node is stopping".to_owned());
         self.asked.send(Asked::Request(request, asker)).await.map_err(|_| gone())?;
         answer.await.map_err(|_| gone())
     }
 }
 
-/// Answers with what the task says, or with why the question is not for this cluster.
+/// Returns the member task's reply, or an error response if the request is not valid for this cluster.
 macro_rules! reply {
     ($node:expr, $request:expr, $kind:ident, $variant:ident, $response:ident) => {
         match $kind::read(&$request, &$node.cluster_id) {
             Err(error) => Ok($response { error_code: error.code(), ..Default::default() }),
-            Ok(asked) => match $node.ask_member(Request::$variant(asked)).await? {
+            Ok(parsed) => match $node.ask_member(Request::$variant(parsed)).await? {
                 Response::Reply(reply) => Ok(reply.into()),
-                Response::Follow(_) => Err(CloseReason::Malformed("another kind of answer".to_owned())),
+                Response::Follow(_) => Err(CloseReason::Malformed("unexpected response type".to_owned())),
             },
         }
     };
@@ -80,7 +81,7 @@ pub(super) async fn fetch<H: Host>(
 ) -> Result<FetchResponse, CloseReason> {
     match node.ask_member(Request::Follow(Question::Fetch(request))).await? {
         Response::Follow(Answer::Fetch(response)) => Ok(response),
-        _ => Err(CloseReason::Malformed("another kind of answer".to_owned())),
+        _ => Err(CloseReason::Malformed("unexpected response type".to_owned())),
     }
 }
 
@@ -90,18 +91,18 @@ pub(super) async fn fetch_snapshot<H: Host>(
 ) -> Result<FetchSnapshotResponse, CloseReason> {
     match node.ask_member(Request::Follow(Question::FetchSnapshot(request))).await? {
         Response::Follow(Answer::FetchSnapshot(response)) => Ok(response),
-        _ => Err(CloseReason::Malformed("another kind of answer".to_owned())),
+        _ => Err(CloseReason::Malformed("unexpected response type".to_owned())),
     }
 }
 
-/// DescribeQuorum, which the leader answers.
+/// Handles DescribeQuorum, which only the leader can serve.
 pub(super) async fn describe<H: Host>(
     node: Arc<ControllerNode<H>>,
     request: DescribeQuorumRequest,
     version: i16,
 ) -> Result<DescribeQuorumResponse, CloseReason> {
     let (asker, answer) = oneshot::channel();
-    let gone = || CloseReason::NoController("the metadata log failed, or this node stops".to_owned());
+    let gone = || CloseReason::NoController("the metadata log failed, or this node is stopping".to_owned());
     node.asked.send(Asked::Describe(asker)).await.map_err(|_| gone())?;
     let described = answer.await.map_err(|_| gone())?;
     let Some(quorum) = described else {
@@ -151,7 +152,7 @@ pub(super) async fn describe<H: Host>(
     Ok(DescribeQuorumResponse { topics: topics.collect(), nodes: nodes.collect(), ..Default::default() })
 }
 
-/// DescribeCluster: the controllers, and to which cluster they belong.
+/// Handles DescribeCluster: returns the controllers and the cluster id.
 pub(super) async fn describe_cluster<H: Host>(
     node: Arc<ControllerNode<H>>,
     request: DescribeClusterRequest,

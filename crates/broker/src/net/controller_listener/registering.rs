@@ -1,4 +1,4 @@
-//! A controller makes itself known to the cluster (KIP-919): where it listens, and what it understands.
+//! Registers this controller's endpoints and supported features with the cluster (KIP-919).
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use super::ControllerNode;
 use crate::kraft::observed::Observed;
 use klamm_host::Host;
 
-/// Before the same is tried again.
+/// The delay between attempts, and the timeout of each.
 const RETRY_MS: u64 = 1_000;
 
-/// Registers this process once the cluster has a place for it, and whenever it is not known.
+/// Registers this process once the metadata version supports it, and again whenever its registration is
+/// missing.
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, own: NodeRegistration) {
     let controller = node.remote(RETRY_MS);
     let mut observed = node.observed.clone();
@@ -27,7 +28,7 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, own: NodeRegistra
             () = node.asked.closed() => return,
             found = observed.wait_for(is_unknown) => if found.is_err() { return },
         }
-        // What fails is tried again, by whoever leads then.
+        // A failed attempt is retried with the then current leader.
         let _ = controller.ask(controller.deadline(), &to_request(&own)).await;
         node.host.sleep_until(node.host.mono().plus_ms(RETRY_MS)).await;
     }
