@@ -1,4 +1,5 @@
-//! TLS and logins, with stores from openssl and keytool and clients that nobody here wrote.
+//! Tests TLS and SASL authentication with third-party clients, and with key stores created by openssl and
+//! keytool.
 
 mod nodes;
 mod stores;
@@ -30,7 +31,7 @@ fn refusal(options: &Options) -> String {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn o1_secure_is_used_by_what_it_prints() {
+fn the_commands_that_secure_mode_prints_work() {
     let Some(desk) = Desk::new() else { return };
     let secure = format!("--secure={}", desk.path("secure"));
     assert!(refusal(&desk.options("PLAINTEXT").argument(&secure)).contains("set listeners=SASL_SSL://"));
@@ -52,13 +53,16 @@ fn o1_secure_is_used_by_what_it_prints() {
     for file in std::fs::read_dir(desk.path("secure")).unwrap() {
         assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
-    assert_eq!(desk.sh("find data -perm /077"), "", "the data is open to other users");
+    assert_eq!(desk.sh("find data -perm /077"), "", "the data is accessible to other users");
     broker.kill_9();
     assert!(refusal(&desk.options("PLAINTEXT")).contains("authorizer.class.name"));
     let _broker = options.start();
     desk.sh("sed 's/=admin/=app/; s/password=.*/password=SECRET/' secure/kcat.conf > app.conf");
     desk.assert_fails("echo no | kcat -F app.conf -t other -P", "Topic authorization failed");
-    assert!(desk.sh("kcat -m 30 -F secure/kcat.conf -L").contains(" 1 topics:"), "asking created a topic");
+    assert!(
+        desk.sh("kcat -m 30 -F secure/kcat.conf -L").contains(" 1 topics:"),
+        "the unauthorized request created a topic"
+    );
     desk.sh("echo again | kcat -F app.conf -t greetings -P");
     desk.assert_fails("kcat -m 30 -F app.conf -t greetings -C -e", "Topic authorization failed");
     assert_eq!(desk.sh("kcat -m 30 -F secure/kcat.conf -t greetings -C -e"), "hello\nagain\n");
@@ -66,8 +70,8 @@ fn o1_secure_is_used_by_what_it_prints() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn cve_2026_33558_every_client_logs_in_by_every_mechanism_and_no_secret_is_logged() {
-    let Some((desk, python)) = Desk::new().zip(python::need("every_client_logs_in")) else { return };
+fn cve_2026_33558_every_client_authenticates_with_every_mechanism_and_no_secret_is_logged() {
+    let Some((desk, python)) = Desk::new().zip(python::need("every_client_authenticates")) else { return };
     let users = desk.write("users", "SCRAM-SHA-256=[name=ann,password=ann-secret]\r\nSCRAM-SHA-512=[name=\"ann\",password=\"ann-secret\"]\n");
     let options = desk
         .options("SASL_SSL")
@@ -113,14 +117,15 @@ fn cve_2026_33558_every_client_logs_in_by_every_mechanism_and_no_secret_is_logge
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn p1_p3_s1_cve_2022_34917_a_stranger_gets_nothing_but_a_login() {
+fn cve_2022_34917_an_unauthenticated_client_can_only_authenticate() {
     let Some(desk) = Desk::new() else { return };
     let options = desk.options("SASL_PLAINTEXT").set("sasl.enabled.mechanisms", "PLAIN").set(
         "listener.name.sasl_plaintext.plain.sasl.jaas.config",
         format!("{PLAIN} required user_a=\"b\";"),
     );
     let broker = options.start();
-    let (address, look) = (broker.address(), MetadataRequest::default());
+    let address = broker.address();
+    let look = MetadataRequest::default();
     assert_eq!(raw::ask(&mut raw::connect(address), &look, 12), None);
     broker.line_with(&["WARN", "without a login"]);
     assert_eq!(raw::exchange(address, &(1_i32 << 20).to_be_bytes()), Answer::Closed);
@@ -144,7 +149,7 @@ fn p1_p3_s1_cve_2022_34917_a_stranger_gets_nothing_but_a_login() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn p6_who_speaks_the_other_protocol_is_closed_without_a_byte() {
+fn a_tls_and_plaintext_mismatch_closes_the_connection_without_a_response() {
     let Some(desk) = Desk::new() else { return };
     let broker = desk.options("SSL").set("ssl.keystore.location", desk.path("server.pem")).start();
     let mut stream = raw::connect(broker.address());
@@ -159,7 +164,7 @@ fn p6_who_speaks_the_other_protocol_is_closed_without_a_byte() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn who_loses_a_right_or_its_user_does_not_read_on() {
+fn a_consumer_stops_when_its_acl_or_user_is_deleted() {
     let Some(desk) = Desk::new() else { return };
     let mut options = desk
         .options("SASL_SSL")
@@ -175,7 +180,7 @@ fn who_loses_a_right_or_its_user_does_not_read_on() {
     desk.write_login("root", "SCRAM-SHA-256");
     let [root, ann, bob] = ["root", "ann", "bob"].map(|user| kcat(broker.address(), user, "SCRAM-SHA-256"));
     let tool = format!("--bootstrap-server {} --command-config root.properties", broker.address());
-    // Each reader ends at its first error.
+    // Each consumer exits at its first error.
     let read = desk.sh(&format!(
         "kafka-acls.sh {tool} --add --allow-principal User:ann --operation Read --topic t >&2
          echo early | {root} -t t -P

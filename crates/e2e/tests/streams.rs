@@ -1,6 +1,7 @@
-//! Streams groups: a Java application through kills and changes of its protocol, and single requests beside Kafka.
+//! Tests streams groups. A Java application runs through kills and protocol changes, and individual responses
+//! are compared with Kafka's.
 //!
-//! `KLAMM_STREAMS_ON_KAFKA=1` runs the application on Kafka, with the same expectations.
+//! `KLAMM_STREAMS_ON_KAFKA=1` runs the application against Kafka, with the same expectations.
 
 mod beside_kafka;
 
@@ -18,7 +19,7 @@ use rdkafka::message::Message;
 use rdkafka::producer::BaseRecord;
 use rdkafka::topic_partition_list::Offset;
 
-/// A virtual machine starts, or a session and a transaction run out, on a busy machine.
+/// Long enough on a busy machine for a JVM to start, or for a session and a transaction to time out.
 const LIMIT: Duration = Duration::from_secs(180);
 const USER_COUNT: usize = 12;
 const REGIONS: [&str; 4] = ["north", "east", "south", "west"];
@@ -36,8 +37,8 @@ const SETTINGS: [(&str, &str); 9] = [
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn k10_an_application_counts_exactly_once_through_kills_and_both_protocols() {
-    const NAME: &str = "k10_an_application_counts_exactly_once_through_kills_and_both_protocols";
+fn an_application_counts_exactly_once_across_kills_and_protocol_changes() {
+    const NAME: &str = "an_application_counts_exactly_once_across_kills_and_protocol_changes";
     let Some(tools) = Tools::need(NAME) else { return };
     let Some(class_path) = tools.class_path_with_streams(NAME) else { return };
     let folder = broker::folder();
@@ -53,12 +54,14 @@ fn k10_an_application_counts_exactly_once_through_kills_and_both_protocols() {
     clicks.await_counts(&classic);
     classic.stop(&node, "classic");
 
-    let (first, second) = (start("streams", 1), start("streams", 2));
+    let first = start("streams", 1);
+    let second = start("streams", 2);
     clicks.send();
-    // Each has one task of each of three subtopologies, which read four topics; the two with state read three.
+    // Each instance has one task from each of the three subtopologies, which read four topics. The two
+    // stateful subtopologies read three of them.
     first.await_line("RUNNING [1:4+3, 2:4+3]");
     second.await_line("RUNNING [1:4+3, 2:4+3]");
-    // An instance that stalls for a session leaves the group, and comes back.
+    // An instance that stalls for a session timeout leaves the group and rejoins.
     second.until("two members with a standby each", || {
         let members = groups_tool(&tools, &node, "--describe --members");
         (["ACTIVE:", "STANDBY:"].map(|kind| members.matches(kind).count()) == [2, 2]).then_some(())
@@ -94,7 +97,7 @@ fn formatted<'a>(tools: &'a Tools, folder: &Path, settings: &[(&str, &str)]) -> 
     node
 }
 
-/// `kafka-streams-groups.sh`.
+/// Runs `kafka-streams-groups.sh` for the group `clicks`.
 fn groups_tool(tools: &Tools, node: &Node<'_>, arguments: &str) -> String {
     let arguments = format!("--bootstrap-server {} --group clicks {arguments}", node.bootstrap());
     let arguments: Vec<_> = arguments.split(' ').collect();
@@ -103,8 +106,8 @@ fn groups_tool(tools: &Tools, node: &Node<'_>, arguments: &str) -> String {
     said
 }
 
-/// By `klamm group`: the group's type, and the offsets that it has committed in those partitions of `clicks` that a
-/// member reads.
+/// Runs `klamm group describe`. Returns the group's type and the sum of its committed offsets in the
+/// partitions of `clicks` that are assigned to a member.
 fn described(node: &Node<'_>) -> Option<(String, i64)> {
     let mut command = Command::new(binary::klamm());
     command.args(["group", "describe", "clicks", "--output", "json", "-b", &node.bootstrap()]);
@@ -120,11 +123,11 @@ fn described(node: &Node<'_>) -> Option<(String, i64)> {
     ))
 }
 
-/// The application's input, and what it has to make of it.
+/// The application's input and its expected output.
 struct Clicks {
     bootstrap: String,
     first_minute: i64,
-    /// By region and minute.
+    /// The expected counts, by region and minute.
     counts: BTreeMap<(&'static str, i64), usize>,
 }
 
@@ -166,7 +169,7 @@ impl Clicks {
         clients::flush(&producer);
     }
 
-    /// Every count from 1 up is there once.
+    /// Waits for the output, and asserts that every count from 1 upwards appears exactly once.
     fn await_counts(&self, instance: &Instance) {
         let mut expected = Vec::new();
         for ((region, minute), count) in &self.counts {
@@ -184,11 +187,11 @@ impl Clicks {
         expected.sort();
         found.sort();
         assert_eq!(found, expected);
-        println!("{} counts, each once", found.len());
+        println!("verified {} counts, each exactly once", found.len());
     }
 }
 
-/// A process of the application. Dropped, it is killed.
+/// An instance of the application. Dropping it kills the process.
 struct Instance {
     child: Child,
     stdout: Lines,
@@ -196,7 +199,8 @@ struct Instance {
 }
 
 impl Instance {
-    /// `number` is the port of its endpoint, which is only told: nobody listens or connects there.
+    /// Starts an instance. `number` is the port of its endpoint, which is only advertised: nothing listens on
+    /// it or connects to it.
     fn start(class_path: &str, node: &Node<'_>, folder: &Path, protocol: &str, number: u16) -> Self {
         let mut child = Command::new("java")
             .args(["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", class_path])
@@ -216,8 +220,9 @@ impl Instance {
     }
 
     fn until<T>(&self, what: &str, condition: impl FnMut() -> Option<T>) -> T {
-        wait::until_by(Instant::now() + LIMIT, condition)
-            .unwrap_or_else(|| panic!("waited for {what}:\n{}\n{}", self.stdout.text(), self.stderr.text()))
+        wait::until_by(Instant::now() + LIMIT, condition).unwrap_or_else(|| {
+            panic!("timed out waiting for {what}:\n{}\n{}", self.stdout.text(), self.stderr.text())
+        })
     }
 
     fn await_line(&self, line: &str) {
@@ -227,7 +232,7 @@ impl Instance {
         });
     }
 
-    /// It leaves an empty group of this type.
+    /// Stops the instance, and asserts that it leaves an empty group of this type.
     fn stop(mut self, node: &Node<'_>, group_type: &str) {
         drop(self.child.stdin.take());
         let stream = &mut raw::connect(node.address());
@@ -241,7 +246,7 @@ impl Instance {
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,6 +1,7 @@
-//! A cluster that many share: quotas, the company's logins, and what an operator sees. The steps stand in `tenants/`.
+//! Tests a multi-tenant cluster: quotas, OAuth authentication, and what an operator can observe. The
+//! scenarios are the scripts in `tenants/`.
 //!
-//! `KLAMM_TENANTS_LONG=1` adds franz-go, and measures each quota for a minute beside Kafka.
+//! `KLAMM_TENANTS_LONG=1` adds franz-go, and measures each quota for a minute on both Klamm and Kafka.
 
 use std::process::Command;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::desk::Desk;
 
 const PACKAGES: [&str; 2] = ["confluent-kafka==2.16.2", "cryptography==51.0.1"];
 
-/// A script under `tests/` that stands on `tenants/house.py`.
+/// Runs a script under `tests/` that builds on `tenants/house.py`.
 pub fn run(script: &str) {
     let Some((desk, python)) = Desk::new().zip(python::need_with(script, &PACKAGES)) else { return };
     desk.write("run-class", &desk.tools.script(""));
@@ -24,24 +25,24 @@ pub fn run(script: &str) {
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn kafkas_tools_and_admin_client_are_told_the_same_as_by_kafka() {
+fn kafkas_tools_and_admin_client_get_the_same_responses_as_from_kafka() {
     run("tenants/transcript.py");
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn clients_log_in_by_tokens_again_and_again_whatever_the_key_server_does() {
+fn clients_reauthenticate_with_tokens_despite_key_server_faults() {
     run("tenants/logins.py");
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn an_operator_limits_a_user_sees_it_on_the_dashboard_and_sends_a_bundle() {
+fn an_operator_can_set_a_quota_see_it_on_the_dashboard_and_collect_a_support_bundle() {
     skip::need("insight.py", "prometheus").inspect(|_| run("tenants/insight.py"));
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
-fn clients_over_each_quota_get_their_rate() {
+fn clients_that_exceed_a_quota_are_throttled_to_its_rate() {
     run("tenants/rates.py");
 }

@@ -1,6 +1,8 @@
-//! The rolling upgrade of `docs/cluster.md`, under a producer, a consumer group and transactions.
+//! Tests the rolling upgrade in `docs/cluster.md` while a producer, a consumer group and transactions are
+//! running.
 //!
-//! `KLAMM_PREVIOUS_BIN` names the release to start from. Without it the nodes are only restarted.
+//! `KLAMM_PREVIOUS_BIN` names the binary of the release to start from. Without it, the nodes are only
+//! restarted.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -45,7 +47,7 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
         let url = cluster.console(*node);
         let synced =
             wait::until_by(Instant::now() + Duration::from_secs(60), || is_synced(&url).then_some(()));
-        assert!(synced.is_some(), "node {node} does not catch up");
+        assert!(synced.is_some(), "node {node} did not catch up");
     };
     let plan = [(20, 0), (20, 1), (20, 2)];
     let judged =

@@ -1,4 +1,4 @@
-//! Nodes of both makes with SASL_SSL everywhere, from the same files.
+//! Tests Klamm and Kafka nodes that use SASL_SSL on every listener, with the same configuration files.
 
 use std::path::Path;
 use std::time::Instant;
@@ -16,7 +16,8 @@ const USERS: [&str; 2] = [
     "--add-scram=SCRAM-SHA-512=[name=ann,password=ann-secret]",
 ];
 
-/// The file and the address of each node; the first `voters` vote, and are logged in to by `mechanism`.
+/// Writes a properties file for each node, and returns each file's path and the node's address. The first
+/// `voters` nodes are also controllers, whose listeners authenticate with `mechanism`.
 fn plan<const N: usize>(desk: &Desk, voters: usize, mechanism: &str) -> [(PathBuf, String); N] {
     desk.sh("openssl pkcs12 -export -in server.pem -passout pass:secret -out server.p12
         keytool -importkeystore -srckeystore server.p12 -srcstorepass secret -destkeystore server.jks -deststorepass secret \
@@ -28,7 +29,9 @@ fn plan<const N: usize>(desk: &Desk, voters: usize, mechanism: &str) -> [(PathBu
     let voters =
         controllers.iter().zip(1..).map(|(at, id)| format!("{id}@{at}")).collect::<Vec<_>>().join(",");
     std::array::from_fn(|index| {
-        let (id, own, folder) = (index + 1, address(), desk.path(""));
+        let id = index + 1;
+        let own = address();
+        let folder = desk.path("");
         let (role, listener) = controllers
             .get(index)
             .map(|at| (",controller", format!(",CONTROLLER://{at}")))
@@ -52,12 +55,13 @@ fn plan<const N: usize>(desk: &Desk, voters: usize, mechanism: &str) -> [(PathBu
     })
 }
 
-/// By PLAIN: Kafka 4 refuses the SCRAM of librdkafka before 2.6.1.
+/// Returns a kcat command for the user `ann`. It uses PLAIN, because Kafka 4 rejects the SCRAM of librdkafka
+/// before 2.6.1.
 fn ann(address: &str) -> String {
     kcat(address, "ann", "PLAIN")
 }
 
-/// Until Ann is told that at `address`.
+/// Waits until the metadata that `ann` receives from `address` contains `text`.
 fn wait_for(desk: &Desk, address: &str, text: &str) {
     let look = || desk.try_sh(&format!("{} -m 3 -L", ann(address)));
     let seen = wait::until_by(Instant::now() + LIMIT, || look().stdout.contains(text).then_some(()));
@@ -68,7 +72,8 @@ fn tool(name: &str, address: &str, user: &str) -> String {
     format!("kafka-{name}.sh --bootstrap-server {address} --command-config {user}.properties")
 }
 
-/// Ann gets two partitions with these replicas, writes to all of them, and can create nothing else by any node.
+/// Creates a topic with two partitions on `replicas` and grants `ann` access to it. Checks that she cannot
+/// create another topic through either node, and that she can write to both partitions.
 fn work(desk: &Desk, addresses: [&str; 2], replicas: &str) {
     let count = replicas.split([':', ',']).count() / 2;
     desk.sh(&format!(
@@ -93,7 +98,7 @@ fn work(desk: &Desk, addresses: [&str; 2], replicas: &str) {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn s12_t12_three_of_ours_and_a_broker_of_kafkas_log_in_to_each_other() {
+fn three_klamm_nodes_and_a_kafka_broker_authenticate_to_each_other() {
     let Some(desk) = Desk::new() else { return };
     let [ours @ .., (properties, kafkas)] = &plan::<4>(&desk, 3, MECHANISM);
     let start = |file: &Path| {
@@ -111,7 +116,7 @@ fn s12_t12_three_of_ours_and_a_broker_of_kafkas_log_in_to_each_other() {
     let _kafka = Kafka::spawn(&desk.tools, properties);
     wait_for(&desk, kafkas, "4 brokers");
     work(&desk, [&ours[0].1, kafkas], "1:2:4,4:3:2");
-    // The console reaches the leader of partition 1 as its visitor, with TLS.
+    // The console connects to the leader of partition 1 over TLS, as the logged-in user.
     let page = |path| format!("curl -su ann:ann-secret '{}c/local/{path}'", first.console());
     assert!(
         desk.sh(&page("topics/t/messages?p=1")).contains("50 found")
@@ -124,7 +129,7 @@ fn s12_t12_three_of_ours_and_a_broker_of_kafkas_log_in_to_each_other() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn users_and_acls_go_from_kafka_to_klamm_and_back_and_a_broker_joins_them() {
+fn users_and_acls_migrate_from_kafka_to_klamm_and_back_and_a_broker_joins() {
     let Some(desk) = Desk::new() else { return };
     let [(properties, first), (joining, second)] = &plan(&desk, 1, "PLAIN");
     kafka::format(&desk.tools, properties, &USERS);
@@ -161,7 +166,7 @@ fn users_and_acls_go_from_kafka_to_klamm_and_back_and_a_broker_joins_them() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn b1_cve_2026_83525_a_controller_answers_nodes_alone_and_outlives_their_nonsense() {
+fn cve_2026_83525_a_controller_serves_only_nodes_and_survives_invalid_requests() {
     let Some(desk) = Desk::new() else { return };
     let address = std::net::SocketAddr::from(([127, 0, 0, 1], reserve_port()));
     let text = format!(
@@ -185,7 +190,7 @@ desk.path("data"));
             describe_quorum::DescribeQuorumRequest: 0, remove_raft_voter::RemoveRaftVoterRequest: 0
         ))
     };
-    assert!(!wait::until("answers to a node", || errors_of("node", "a")).contains(&31));
-    assert_eq!(wait::until("answers to Ann", || errors_of("ann", "b")), [31; 7]);
+    assert!(!wait::until("responses for the node user", || errors_of("node", "a")).contains(&31));
+    assert_eq!(wait::until("responses for ann", || errors_of("ann", "b")), [31; 7]);
     assert_eq!(raw::ask(&mut raw::connect(address), &vote::VoteRequest::default(), 0), None);
 }

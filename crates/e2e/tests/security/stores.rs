@@ -1,17 +1,18 @@
-//! Key stores: every kind is read, a bad one is named, a new one is taken while clients work.
+//! Tests key stores: every format can be read, errors name the invalid store, and a new store is loaded while
+//! clients stay connected.
 
 use rustix::process::Signal;
 
 use super::*;
 
-/// kcat over TLS, trusting `authority`.
+/// Returns a kcat command that uses TLS and trusts the CA `authority`.
 fn over_tls(broker: &Broker, authority: &str) -> String {
     format!("kcat -m 30 -b {} -X security.protocol=SSL -X ssl.ca.location={authority}.crt", broker.address())
 }
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn t1_t2_t4_stores_are_read_as_keytool_and_openssl_write_them() {
+fn stores_written_by_keytool_and_openssl_can_be_read() {
     let Some(desk) = Desk::new() else { return };
     desk.sh("issue rsa ca /CN=server '-newkey rsa:2048'
         openssl pkcs12 -export -in rsa.pem -certfile ca.crt -name a -passout pass:secret -out openssl.p12
@@ -38,7 +39,7 @@ fn t1_t2_t4_stores_are_read_as_keytool_and_openssl_write_them() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn o2_t3_t6_cve_2023_25194_what_would_not_be_safe_is_named_before_a_start() {
+fn cve_2023_25194_config_check_reports_unsafe_settings() {
     let Some(desk) = Desk::new() else { return };
     desk.sh("cat ca.key server.crt > unfit.pem
         keytool -genkeypair -keyalg EC -dname CN=old -startdate -9d -validity 1 -keystore expired.jks -storepass secret");
@@ -77,7 +78,7 @@ fn o2_t3_t6_cve_2023_25194_what_would_not_be_safe_is_named_before_a_start() {
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
-fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_they_work() {
+fn cve_2026_112375_certificates_identify_clients_and_rotate_without_disconnecting_them() {
     let Some(desk) = Desk::new() else { return };
     desk.sh("issue ann ca '/O=A, B/CN=Ann'; issue bob ca '/O=A, B/CN=Bob'; authority new; issue later new '/O=A, B/CN=Ann'
         cp ca.crt trusted.pem; cat ca.crt new.crt > both.crt");
@@ -99,7 +100,8 @@ fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_th
     let is_let_in = |who, trusted| desk.try_sh(&format!("echo x | {}", send(who, trusted))).status.success();
     assert_eq!(["ann", "later", "server"].map(|who| is_let_in(who, "ca")), [true, false, false]);
     desk.assert_fails(&format!("echo x | {}", send("bob", "ca")), "Topic authorization failed");
-    // Without a certificate, or a rule for it, nobody gets as far as the list of brokers, which needs no right.
+    // Without a certificate, or without a mapping rule for it, a client cannot even list the brokers, which
+    // requires no ACL.
     for identity in ["", "-X ssl.key.location=server.key -X ssl.certificate.location=server.crt"] {
         desk.assert_fails(
             &format!("{} {identity} -m 2 -L", over_tls(&broker, "ca")),
@@ -110,7 +112,8 @@ fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_th
     desk.write("server.pem", "half of a renewal");
     broker.line_with(&["ERROR", "server.pem", "what was in force stays"]);
     assert!(is_let_in("ann", "ca"));
-    // Ann's connection outlives the authority that let her in; kcat ends with an error if it does not.
+    // Ann's connection stays open after the CA that authenticated her is replaced. Otherwise kcat would exit
+    // with an error.
     desk.sh(&format!(
         "{{ seq 200000; issue server new /CN=server; cp new.crt trusted.pem
            until echo x | {} 2> /dev/null; do seq 100; done; seq 100; }} | {} -X queue.buffering.max.messages=5000",
@@ -132,7 +135,7 @@ fn t5_t7_t8_cve_2026_112375_certificates_name_clients_and_are_exchanged_while_th
         )
     };
     desk.assert_fails(&change("bob.pem"), "the subject was CN=server");
-    // Who has no right does not learn which files there are.
+    // An unauthorized user cannot learn which files exist.
     desk.sh("issue eve new '/O=A, B/CN=Eve'; sed s/later/eve/ later.properties > eve.properties");
     desk.assert_fails(&change("absent").replace("later.", "eve."), "Cluster authorization failed");
     desk.sh(&format!("issue third ca /CN=server; {}", change("third.pem")));

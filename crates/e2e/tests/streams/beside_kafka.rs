@@ -1,4 +1,5 @@
-//! The same requests get the same answers from Kafka and from Klamm, and each goes on with the other's streams groups.
+//! Tests that Kafka and Klamm return the same responses to the same requests, and that each can take over the
+//! other's streams groups.
 
 use std::net::{SocketAddr, TcpStream};
 
@@ -22,8 +23,8 @@ const GROUPS: [&str; 4] = ["g", "missing", "ordered", "new"];
 
 #[test]
 #[ignore = "interop: needs Java"]
-fn streams_groups_answer_as_kafkas_and_move_here_and_back() {
-    let Some(tools) = Tools::need("streams_groups_answer_as_kafkas_and_move_here_and_back") else { return };
+fn streams_groups_respond_as_on_kafka_and_migrate_both_ways() {
+    let Some(tools) = Tools::need("streams_groups_respond_as_on_kafka_and_migrate_both_ways") else { return };
     let settings = [
         ("group.streams.initial.rebalance.delay.ms", "0"),
         ("group.streams.assignment.interval.ms", "0"),
@@ -39,15 +40,18 @@ fn streams_groups_answer_as_kafkas_and_move_here_and_back() {
         ),
     ];
     let folders = [broker::folder(), broker::folder()];
-    let [(ours, our_login), (node, login)] = folders.each_ref().map(|folder| {
-        let node = formatted(&tools, folder.path(), &settings);
+    let prepare = |folder: &std::path::Path| {
+        let node = formatted(&tools, folder, &settings);
         let login = SocketAddr::from(([127, 0, 0, 1], broker::reserve_port()));
         node.add_listener("SASL_PLAINTEXT", login);
         (node, login)
-    });
-    let (_klamm, kafka) = (ours.klamm().start(), node.start_kafka());
+    };
+    let (ours, our_login) = prepare(folders[0].path());
+    let (node, login) = prepare(folders[1].path());
+    let _klamm = ours.klamm().start();
+    let kafka = node.start_kafka();
     let answers = conversation(&ours, our_login).into_iter().zip(conversation(&node, login));
-    println!("{} answers compared", answers.len());
+    println!("compared {} responses", answers.len());
     let differences: Vec<_> = answers.filter(|(here, there)| here != there).collect();
     assert!(differences.is_empty(), "{differences:#?}");
 
@@ -56,7 +60,7 @@ fn streams_groups_answer_as_kafkas_and_move_here_and_back() {
     let klamm = node.klamm().start();
     let mut talk = Talk::new(&node);
     assert_eq!(talk.picture(), before);
-    // A change of each kind, with a revocation under way.
+    // Make one change of each kind, and leave a revocation in progress.
     talk.say(join("new", "a", &["t +log"]));
     talk.say(join("new", "b", &["t +log"]));
     talk.say(join("g", "c", &["t +log"]));
@@ -124,7 +128,7 @@ impl Talk {
             self::join("g", "c", &["t"]),
         ] {
             let is_joining = request.member_epoch == 0;
-            // Kafka tells the partitions of internal topics only from a group's second heartbeat on.
+            // Kafka reports the partition counts of internal topics only from a group's second heartbeat on.
             if self.say(request).member_epoch != 2 || !is_joining {
                 self.look("g");
             }
@@ -148,21 +152,26 @@ impl Talk {
             self.say(join(group, "a", parts));
             self.look(group);
         }
-        // Which of its writers decides on a topic's partitions depends on the order of the subtopologies.
+        // The order of the subtopologies determines which writer sets a topic's partition count.
         let mut parts = vec!["t"; 14];
-        (parts[0], parts[1], parts[2]) = ("t >r1 >r2 >r3", "<r1 <r2 <r3 +s1", "t <r4 = +s2");
-        (parts[9], parts[10], parts[12]) = ("wide >r1 >r4", "wide >r2", "wide >r3");
+        parts[0] = "t >r1 >r2 >r3";
+        parts[1] = "<r1 <r2 <r3 +s1";
+        parts[2] = "t <r4 = +s2";
+        parts[9] = "wide >r1 >r4";
+        parts[10] = "wide >r2";
+        parts[12] = "wide >r3";
         self.await_status(&join("ordered", "a", &parts), "");
         let topology = self.describe("ordered").topology;
         self.heard.push(format!("{topology:?}"));
 
         let mut request = join("misconfigured", "a", &["t +s3"]);
-        let topic = &mut request.topology.as_mut().expect("joins").subtopologies[0].state_changelog_topics[0];
+        let topic = &mut request.topology.as_mut().expect("a join request has a topology").subtopologies[0]
+            .state_changelog_topics[0];
         topic.topic_configs.push(KeyValue { key: text("colour"), value: text("red") });
         self.await_status(&request, "Creation failed");
     }
 
-    /// Of a user who may read groups, describe topics that begin with `t`, and create `t-own`.
+    /// Sends requests as a user who may read groups, describe topics that begin with `t`, and create `t-own`.
     fn rights(&mut self, login: SocketAddr) {
         let creations = [(3, "*", 3, 3), (2, "t", 4, 8), (2, "t-own", 3, 5)].map(
             |(resource_type, name, resource_pattern_type, operation)| AclCreation {
@@ -176,7 +185,7 @@ impl Talk {
             },
         );
         raw::ask(&mut self.stream, &CreateAclsRequest { creations: creations.into() }, 3);
-        self.stream = raw::log_in(login, "app", "pw").expect("a user");
+        self.stream = raw::log_in(login, "app", "pw").expect("authenticate");
         self.await_status(&join("own", "a", &["t +t-own"]), "");
         for part in ["wide", "t +log", "t >log", "t +t-other"] {
             self.say(join("other", "a", &[part]));
@@ -185,7 +194,8 @@ impl Talk {
         self.look("g");
     }
 
-    /// Notes the statuses once there is one with these words; without words, once there is none.
+    /// Repeats `request` until a status contains `detail`, and records the statuses. If `detail` is empty,
+    /// waits until there is no status.
     fn await_status(&mut self, request: &Request, words: &str) {
         let statuses = wait::until("a status", || {
             let statuses = raw::ask(&mut self.stream, request, 1).filter(|it| it.error_code == 0)?.status?;
@@ -196,7 +206,7 @@ impl Talk {
     }
 
     fn say(&mut self, request: Request) -> Response {
-        let mut response = raw::ask(&mut self.stream, &request, 1).expect("answered");
+        let mut response = raw::ask(&mut self.stream, &request, 1).expect("a response");
         response.endpoint_information_epoch = 0;
         response
             .partitions_by_user_endpoint
@@ -217,7 +227,7 @@ impl Talk {
             include_authorized_operations: true,
             include_topology_description: true,
         };
-        let mut group = raw::ask(&mut self.stream, &request, 1).expect("answered").groups.remove(0);
+        let mut group = raw::ask(&mut self.stream, &request, 1).expect("a response").groups.remove(0);
         group.members.sort_by_key(|member| member.member_id.clone());
         for part in group.topology.iter_mut().flat_map(|it| &mut it.subtopologies).flatten() {
             part.repartition_source_topics.sort_by_key(|topic| topic.name.clone());
@@ -225,7 +235,8 @@ impl Talk {
         group
     }
 
-    /// The groups after a heartbeat of each member: a coordinator that sees anything otherwise raises their epochs.
+    /// Describes the groups after one heartbeat from each member. A coordinator whose state differs in any
+    /// way would bump their epochs.
     fn picture(&mut self) -> [DescribedGroup; 4] {
         GROUPS.map(|group| {
             for member in self.describe(group).members {
@@ -235,7 +246,8 @@ impl Talk {
                 };
                 assert_eq!(self.say(request).error_code, 0);
             }
-            // After a load Kafka shows the partitions that it has worked out only behind the group's next record.
+            // After loading a group, Kafka shows the computed partition counts only once the group writes
+            // another record.
             let mut described = self.describe(group);
             for part in described.topology.iter_mut().flat_map(|it| &mut it.subtopologies).flatten() {
                 let internal =
@@ -263,7 +275,7 @@ fn owning(member: &str, epoch: i32, active: &[i32], standby: &[i32]) -> Request 
     Request { active_tasks, standby_tasks, warmup_tasks, ..beat("g", member, epoch) }
 }
 
-/// The first letter of a member's id names its process.
+/// Builds a join request. The first letter of the member ID is its process ID.
 fn join(group: &str, member: &str, parts: &[&str]) -> Request {
     Request {
         group_id: text(group),
@@ -279,8 +291,8 @@ fn join(group: &str, member: &str, parts: &[&str]) -> Request {
     }
 }
 
-/// Of words: `source`, `<repartition source`, `>repartition sink`, `+changelog`; `:N` behind a name fixes its
-/// partitions, and `=` joins all sources.
+/// Parses a subtopology from these words: `source`, `<repartition source`, `>repartition sink` and
+/// `+changelog`. `:N` after a name fixes its partition count, and `=` copartitions all sources.
 fn subtopology((id, words): (usize, &str)) -> Subtopology {
     let mut part = Subtopology { subtopology_id: id.to_string().into(), ..Default::default() };
     for word in words.split(' ') {
