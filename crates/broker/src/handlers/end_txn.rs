@@ -1,18 +1,20 @@
-//! EndTxn, versions 0 to 5: a transaction is committed or aborted.
+//! EndTxn, versions 0 to 5. Commits or aborts a transaction.
 //!
-//! Answered once the decision is committed; the markers follow.
+//! The response is sent once the decision is committed to the transaction log. The markers are written
+//! afterwards.
 //!
-//! - 2: PRODUCER_FENCED instead of INVALID_PRODUCER_EPOCH (KIP-588). 5: an epoch for each transaction
-//!   (KIP-890): the answer says with whom the client goes on.
+//! - Version 2: `PRODUCER_FENCED` replaces `INVALID_PRODUCER_EPOCH` (KIP-588).
+//! - Version 5: the epoch is bumped for each transaction (KIP-890), and the response has the producer id and
+//!   epoch that the client uses next.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | INVALID_REQUEST | an empty transactional id |
-//! | INVALID_PRODUCER_ID_MAPPING | the transactional id is unknown, or another producer's |
-//! | PRODUCER_FENCED | another epoch |
-//! | INVALID_TXN_STATE | there is nothing to end, or it ended the other way |
-//! | CONCURRENT_TRANSACTIONS | a repeated request while the markers take their time |
-//! | COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR | there is no answer now |
+//! | `INVALID_REQUEST` | The transactional id is empty. |
+//! | `INVALID_PRODUCER_ID_MAPPING` | The transactional id is unknown or belongs to another producer. |
+//! | `PRODUCER_FENCED` | The producer epoch does not match. |
+//! | `INVALID_TXN_STATE` | No transaction is open, or it already ended with the opposite result. |
+//! | `CONCURRENT_TRANSACTIONS` | The request is a retry, and the markers are still being written. |
+//! | `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` | The coordinator is loading, unavailable or on another broker. |
 
 use klamm_coordinator::transaction::{EPOCH_BUMP_LEVEL, EndTxn, Ending, Producer, questions};
 use klamm_protocol::error_code::ErrorCode;
@@ -24,9 +26,9 @@ use crate::broker::Broker;
 use crate::transactions::ask_with_fresh_id;
 use klamm_host::Host;
 
-/// From here on a client knows PRODUCER_FENCED.
+/// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 2;
-/// From here on the epoch is bumped.
+/// The first version that bumps the producer epoch.
 const BUMP_VERSION_MIN: i16 = 5;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, request: EndTxnRequest) -> EndTxnResponse {

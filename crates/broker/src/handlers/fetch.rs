@@ -1,17 +1,25 @@
 //! Fetch, versions 4 to 18.
 //!
-//! Hot records are answered at once from the page cache; without enough of them the
-//! request waits for its partitions or `max_wait_ms`; cold ones are first read, and checked,
-//! where that may block. What is corrupt is answered with CORRUPT_MESSAGE, never with records.
+//! Hot records are served immediately from the page cache. If there are too few, the request waits for its
+//! partitions to grow or for `max_wait_ms` to pass. Cold records are first read and verified on a thread that
+//! may block. Corrupt records are never sent. Their partition gets `CORRUPT_MESSAGE` instead.
 //!
-//! - 5: log start offset. 7: sessions (KIP-227). 9: leader epochs (KIP-320). 12: flexible,
-//!   diverging epochs. 13: topic ids (KIP-516). 15: replica state (KIP-903). 16: node
-//!   endpoints (KIP-951). 17: replica directory ids (KIP-853). 18: high watermark of
-//!   the follower.
-//! - Replicas read to the log's end, and are known by how far they ask (`super::replica_fetch`); so does Kafka's debugging
-//!   consumer, which has the replica id -2.
-//! - A quota makes an answer smaller and the client wait behind it; it empties only the first answer of a connection whose
-//!   quota is already overdrawn (ADR 0024).
+//! Replicas read up to the log end offset, and their fetch offsets track their progress
+//! (`super::replica_fetch`). Kafka's debugging consumer, which has replica id -2, also reads up to the log
+//! end offset.
+//!
+//! A quota reduces the size of a response and makes the client wait afterwards. It empties only the first
+//! response on a connection whose quota is already exceeded (ADR 0024).
+//!
+//! - Version 5: the log start offset.
+//! - Version 7: fetch sessions (KIP-227).
+//! - Version 9: leader epochs (KIP-320).
+//! - Version 12: flexible encoding and diverging epochs.
+//! - Version 13: topic ids (KIP-516).
+//! - Version 15: replica state (KIP-903).
+//! - Version 16: node endpoints (KIP-951).
+//! - Version 17: replica directory ids (KIP-853).
+//! - Version 18: the follower's high watermark.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -38,18 +46,18 @@ use crate::kraft::topic_names;
 use crate::request::limits::FREE_BYTES;
 use crate::request::limits::fair::Holding;
 use crate::request::{Frame, Handled, Meta};
-use crate::security::authorization as rights;
+use crate::security::authorization;
 use klamm_host::{Host, OutPart, Pool};
 use klamm_storage::partition::waiters::FetchWait;
 use klamm_storage::read::plan::{
     self, COPY_BYTES_MAX, FetchKey, FetchWanted, Isolation, PartitionRead, ReadLimits, ReadResult,
 };
 
-/// Kafka's debugging consumer.
+/// The replica id of Kafka's debugging consumer.
 const DEBUGGING_CONSUMER_ID: i32 = -2;
-/// What a waiting fetch holds for each of its partitions.
+/// The memory that a waiting fetch uses for each of its partitions.
 const WAITING_PARTITION_BYTES: usize = 128;
-/// How long a fetch of a large session waits if the budget has no room for it.
+/// The longest that a fetch with a large session waits if it does not fit into the memory budget.
 const UNCOUNTED_WAIT_MS_MAX: u64 = 100;
 
 pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
@@ -80,7 +88,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
         uses_topic_ids: cx.version >= 13,
         checks_always: broker.config.fetch_check_crcs == FetchCheckCrcs::Always,
     };
-    // More than there may be would make every answer wait.
+    // A minimum above the maximum could never be reached, so every fetch would wait.
     let min_bytes = u64::try_from(request.min_bytes).unwrap_or(0).min(limits.bytes_max);
     let max_wait_ms = u64::try_from(request.max_wait_ms).unwrap_or(0);
     let session = session_request(broker, &request, cx.version);
@@ -100,7 +108,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     let denied = cx
         .access
         .as_ref()
-        .map(|access| rights::fetched_partitions(access, is_replica, &mut wanted))
+        .map(|access| authorization::fetched_partitions(access, is_replica, &mut wanted))
         .unwrap_or_default();
     let refused = match is_replica && denied.is_empty() {
         false => denied,
@@ -114,7 +122,8 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_enough(&result)) {
         return fetch.answer(&cx, result);
     }
-    // The request's reservation ends here. What the fetch holds while it waits includes its session's partitions.
+    // The request's own memory reservation ends here. A waiting fetch needs a new one, which includes its
+    // session's partitions.
     let partition_bytes = |(key, _): &(FetchKey, FetchWanted)| match key.topic.len() {
         ..=topic_names::LENGTH_MAX => WAITING_PARTITION_BYTES,
         name_bytes => WAITING_PARTITION_BYTES + name_bytes,
@@ -128,7 +137,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     Handled::Later(Box::pin(async move { fetch.wait(&cx, result, deadline, holding).await }))
 }
 
-/// Returns when others need the memory, and never without a holding.
+/// Resolves when other requests need the reserved memory. Without a reservation, it never resolves.
 async fn evicted(holding: Option<&Holding>) {
     match holding {
         Some(holding) => holding.eviction().happened().await,
@@ -144,7 +153,7 @@ struct Fetch {
     min_bytes: u64,
 
     is_replica: bool,
-    /// Partitions that this replica gets nothing of, by their place.
+    /// The partitions that fail without being read, by their index in `partitions`.
     refused: BTreeMap<usize, ErrorCode>,
 }
 
@@ -162,12 +171,13 @@ impl Fetch {
         is_nothing_here || result.is_urgent || result.bytes >= self.min_bytes
     }
 
-    /// Reads what must come from the disk, too.
+    /// Completes `result` by reading the records that must come from disk.
     async fn complete<H: Host>(&self, cx: &Context<H>, result: ReadResult) -> ReadResult {
         if result.from_disk.is_empty() {
             return result;
         }
-        let (buffers, isolation) = (cx.broker.read_buffers.clone(), self.limits.isolation);
+        let buffers = cx.broker.read_buffers.clone();
+        let isolation = self.limits.isolation;
         let read = move || plan::read_from_disk(&buffers, result, isolation);
         cx.account.offload(&cx.broker.host, Pool::ColdRead, read).await
     }
@@ -182,7 +192,7 @@ impl Fetch {
         let broker = &cx.broker;
         let mut result = self.complete(cx, result).await;
         let unknown_count = result.unknown_count;
-        // A topic that is deleted meanwhile is told at once.
+        // If a topic is deleted during the wait, the response is sent immediately.
         let is_over = |result: &ReadResult| {
             self.is_enough(result) || result.unknown_count > unknown_count || broker.is_stopping()
         };
@@ -202,14 +212,15 @@ impl Fetch {
                     }
                 }
             }
-            // What came between the last look and the registration woke nobody, and is missing no more.
+            // Read again. Records that arrived between the last read and the registration did not wake this
+            // fetch, but they count towards `min_bytes`.
             let known_bytes = result.bytes;
             result = self.complete(cx, self.read(broker)).await;
             if is_over(&result) {
                 break;
             }
             wait.found(result.bytes.saturating_sub(known_bytes));
-            // Others may need the buffer that it was read into.
+            // Release the read buffer, which other requests may need during the wait.
             drop(result);
             tokio::select! { biased;
                 () = wait.enough() => {}
@@ -265,14 +276,14 @@ impl Fetch {
         if has_error {
             leader_hints::add_to_fetch(broker, &cx.listener_name, self.meta.version, &mut body);
         }
-        // Regions come up in the order in which they were put in.
+        // The encoder requests the regions in the order in which they were added.
         match self.meta.encode_with(&body, |_| regions.pop_front()) {
             Ok(response) => Handled::Reply(response),
             Err(reason) => Handled::Close(reason),
         }
     }
 
-    /// Kafka's response to a throttled fetch: it has no partitions, and opens no session.
+    /// Sends Kafka's response to a throttled fetch, which has no partitions and opens no session.
     fn answer_throttled<H: Host>(&self, broker: &Broker<H>, throttle_ms: u32) -> Handled {
         let mut session_id = self.context.session_id();
         if let FetchContext::Full { .. } = self.context {
@@ -288,8 +299,8 @@ impl Fetch {
 
 fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version: i16) -> SessionRequest {
     let index = broker.topics.load();
-    // Names are shared with the topic where it is known: sessions outlive the request's bytes.
-    // A request by topic id needs none: neither does its response.
+    // Sessions outlive the request buffer, so names are shared with the topic if it is known, and copied
+    // otherwise. A request that uses topic ids needs no names, and neither does its response.
     let name_of = |name: &str| match version {
         13.. => Arc::from(""),
         _ => index.by_name(name).map_or_else(|| Arc::from(name), |topic| topic.name.clone()),
@@ -323,7 +334,7 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
     }
     let (session_id, epoch) =
         if version >= 7 { (request.session_id, request.session_epoch) } else { (0, -1) };
-    // A name that no topic can have is answered with an error, and never remembered.
+    // A name that is too long for a topic gets an error, and is never stored in a session.
     let partition_count_max =
         match request.topics.iter().any(|topic| topic.topic.len() > topic_names::LENGTH_MAX) {
             true => 0,
@@ -357,7 +368,7 @@ fn partition_data(key: &FetchKey, read: PartitionRead, regions: &mut VecDeque<Ou
         Some(region) if read.bytes.is_none() && region.len_bytes <= COPY_BYTES_MAX => match region.read() {
             Ok(copy) => Records::Inline(copy.into()),
             Err(failure) => {
-                tracing::error!(topic = %key.topic, partition = %key.partition, error = %failure, "cannot read");
+                tracing::error!(topic = %key.topic, partition = %key.partition, error = %failure, "cannot read records for a fetch");
                 error = ErrorCode::KafkaStorageError;
                 Records::Inline(Bytes::new())
             }

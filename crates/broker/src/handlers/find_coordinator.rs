@@ -1,14 +1,17 @@
-//! FindCoordinator, versions 0 to 6: which broker a group, a transactional id or a share partition belongs to.
+//! FindCoordinator, versions 0 to 6. Returns the broker that coordinates a group, a transactional id or a
+//! share partition.
 //!
-//! - 1: kinds of keys. 4: several keys (KIP-699). 6: share partitions (KIP-932).
+//! - Version 1: key types.
+//! - Version 4: several keys (KIP-699).
+//! - Version 6: share partitions (KIP-932).
 //!
-//! The internal topic is created when somebody first asks, and the answer waits for it; Kafka
-//! answers COORDINATOR_NOT_AVAILABLE and lets the client ask again.
+//! The internal topic is created on the first request, and the response waits for it. Kafka instead returns
+//! `COORDINATOR_NOT_AVAILABLE` and lets the client retry.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | COORDINATOR_NOT_AVAILABLE | the topic cannot be created, or its partition has no leader |
-//! | INVALID_REQUEST | a key of another kind; that of a share partition malformed, or before version 6 |
+//! | `COORDINATOR_NOT_AVAILABLE` | The topic cannot be created, or its partition has no leader. |
+//! | `INVALID_REQUEST` | The key type is unknown, or a share partition key is malformed or is used before version 6. |
 
 use std::sync::Arc;
 
@@ -28,16 +31,17 @@ use crate::coordinator::{OFFSETS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOP
 use crate::share::persister::state_topic;
 use klamm_host::Host;
 
-/// From here on a request has several keys.
+/// The first version in which a request can have several keys.
 const KEYS_VERSION_MIN: i16 = 4;
-/// A key that is a group's id.
+/// The key type of a group id.
 const GROUP_KEY: i8 = 0;
-/// A key that is a transactional id.
+/// The key type of a transactional id.
 const TRANSACTION_KEY: i8 = 1;
-/// A key that names a share partition, and the first version that has such.
+/// The key type of a share partition.
 const SHARE_KEY: i8 = 2;
+/// The first version that supports [`SHARE_KEY`].
 const SHARE_VERSION_MIN: i16 = 6;
-/// Of no broker.
+/// The node id and port that mean "no broker".
 const NO_NODE: i32 = -1;
 
 pub(super) async fn handle<H: Host>(
@@ -62,8 +66,8 @@ pub(super) async fn handle<H: Host>(
     response(cx.version, keys.into_iter().map(find).collect())
 }
 
-/// Before several keys there is one coordinator, whose fields are the response's own. As from Kafka,
-/// its message names the error also when there is none.
+/// Builds the response. Before version 4 there is one coordinator, whose fields are at the top level of the
+/// response. As in Kafka, the message is then the error's name even on success.
 fn response(version: i16, found: Vec<Coordinator>) -> FindCoordinatorResponse {
     if version >= KEYS_VERSION_MIN {
         return FindCoordinatorResponse { coordinators: found, ..Default::default() };
@@ -85,7 +89,8 @@ fn response(version: i16, found: Vec<Coordinator>) -> FindCoordinatorResponse {
 }
 
 fn find<H: Host>(cx: &Context<H>, kind: i8, key: WireStr) -> Coordinator {
-    let (broker, listener) = (&cx.broker, &cx.listener_name);
+    let broker = &cx.broker;
+    let listener = &cx.listener_name;
     let failed = |error: ErrorCode, message: &'static str| Coordinator {
         key: key.clone(),
         node_id: NO_NODE,
@@ -99,9 +104,14 @@ fn find<H: Host>(cx: &Context<H>, kind: i8, key: WireStr) -> Coordinator {
         TRANSACTION_KEY => (TRANSACTION_STATE_TOPIC, broker.coordinators.transactions.partition_of(&key)),
         SHARE_KEY if cx.version >= SHARE_VERSION_MIN => match ShareKey::parse(&key) {
             Some(key) => (SHARE_STATE_TOPIC, broker.coordinators.shares.partition_of(&key.to_string())),
-            None => return failed(ErrorCode::InvalidRequest, "the key is not group:topicId:partition"),
+            None => {
+                return failed(
+                    ErrorCode::InvalidRequest,
+                    "the key must have the form group:topicId:partition",
+                );
+            }
         },
-        _ => return failed(ErrorCode::InvalidRequest, "this version has no such kind of key"),
+        _ => return failed(ErrorCode::InvalidRequest, "this request version does not support the key type"),
     };
     let image = broker.image.load();
     let leader = partition.and_then(|partition| {
@@ -135,7 +145,8 @@ async fn create_topic<H: Host>(broker: &Arc<Broker<H>>, topic: NewTopic) {
     create_topics::auto_create(broker, vec![topic]).await;
 }
 
-/// The internal topic of that name, as whoever first needs it finds it; `None` if it has no coordinator here.
+/// Returns the settings with which the internal topic `name` is created on first use, or `None` if it is not
+/// a coordinator's topic.
 pub(super) fn internal_topic_named(config: &BrokerConfig, name: &str) -> Option<NewTopic> {
     match name {
         OFFSETS_TOPIC => Some(offsets_topic(config)),
@@ -178,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_single_coordinator_comes_with_the_name_of_no_error() {
+    fn only_single_key_versions_name_the_error_on_success() {
         let found = || Coordinator { node_id: 1, port: 9092, ..Default::default() };
         for version in 1..KEYS_VERSION_MIN {
             let response = response(version, vec![found()]);

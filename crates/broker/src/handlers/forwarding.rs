@@ -1,7 +1,8 @@
-//! What only a controller decides, on a broker whose controller is another node: the request goes there as it came, with
-//! who sent it, and so does the answer (KIP-590).
+//! Forwards admin requests to the controller when the controller is another node (KIP-590). The request is
+//! sent unchanged in an envelope, together with the client's identity, and the controller's response is
+//! passed back.
 //!
-//! Where no controller can answer the connection ends, and the client asks again.
+//! If no controller responds, the connection is closed and the client retries.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,10 +25,11 @@ macro_rules! forwarded {
         /// The APIs that are forwarded.
         pub(crate) const FORWARDED: &[ApiKey] = &[$(ApiKey::$api),*];
 
-        /// The controller's answer is written anew: so its errors are counted, and the longer throttle time holds.
-        fn pass_on(meta: Meta, answer: Bytes) -> Result<Response, CloseReason> {
+        /// Re-encodes the controller's response, so that its errors are counted and the longer of the two
+        /// throttle times applies.
+        fn reencode_response(meta: Meta, body: Bytes) -> Result<Response, CloseReason> {
             match meta.api {
-                $(ApiKey::$api => meta.encode(&meta.decode::<klamm_protocol::messages::$module::$response>(answer)?),)*
+                $(ApiKey::$api => meta.encode(&meta.decode::<klamm_protocol::messages::$module::$response>(body)?),)*
                 other => Err(CloseReason::NotServed(other.name().to_owned())),
             }
         }
@@ -57,7 +59,7 @@ forwarded! {
     RemoveRaftVoter => remove_raft_voter::RemoveRaftVoterResponse;
 }
 
-/// Has `controller` answer.
+/// Forwards the request to `controller`.
 pub(super) fn forward<H: Host>(
     cx: Context<H>,
     controller: Arc<RemoteController<H>>,
@@ -85,7 +87,7 @@ pub(super) fn forward<H: Host>(
         };
         match answer.response_data {
             Some(data) if answer.error_code == ErrorCode::None.code() => {
-                let response = pass_on(frame.meta(), data);
+                let response = reencode_response(frame.meta(), data);
                 let throttle_ms =
                     response.as_ref().map_or(0, |it| it.outcome.throttle_time_ms.max(0).cast_unsigned());
                 if throttle_ms > frame.throttle_ms {

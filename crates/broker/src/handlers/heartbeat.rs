@@ -1,8 +1,10 @@
-//! Heartbeat, versions 0 to 4: a member of a classic group lives, and hears of a rebalance.
+//! Heartbeat, versions 0 to 4. A member of a classic group uses it to stay alive and to learn about
+//! rebalances.
 //!
-//! - 3: static members.
+//! - Version 3: static members.
 //!
-//! While its group is being loaded a member is told that all is well, as in Kafka: a rebalance would be for nothing.
+//! As in Kafka, a heartbeat succeeds while the group is loading, because an error would cause a needless
+//! rebalance.
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::error_code::ErrorCode;

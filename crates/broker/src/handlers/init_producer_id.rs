@@ -1,19 +1,20 @@
-//! InitProducerId, versions 0 to 5: who a producer is.
+//! InitProducerId, versions 0 to 5. Assigns a producer id and epoch.
 //!
-//! Without a transactional id: a producer id that nobody had before (KIP-98). With one, the transaction
-//! coordinator's answer: an epoch above all earlier producers of that id, whose open transaction is
-//! aborted first.
+//! Without a transactional id, the producer gets an id that has never been issued before (KIP-98). With one,
+//! the transaction coordinator returns an epoch that is higher than that of any earlier producer with that
+//! id. It first aborts any open transaction.
 //!
-//! - 3: what the producer had before (KIP-360). 4: PRODUCER_FENCED instead of INVALID_PRODUCER_EPOCH
-//!   (KIP-588). 5: TRANSACTION_ABORTABLE (KIP-890), which is not answered here.
+//! - Version 3: the producer's previous id and epoch (KIP-360).
+//! - Version 4: `PRODUCER_FENCED` replaces `INVALID_PRODUCER_EPOCH` (KIP-588).
+//! - Version 5: `TRANSACTION_ABORTABLE` (KIP-890), which this handler never returns.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | INVALID_REQUEST | an empty transactional id; only one of producer id and epoch |
-//! | INVALID_TRANSACTION_TIMEOUT | not above 0, or above `transaction.max.timeout.ms` |
-//! | CONCURRENT_TRANSACTIONS | the markers of the last transaction take their time |
-//! | PRODUCER_FENCED | another producer has begun since |
-//! | COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR | there is no answer now |
+//! | `INVALID_REQUEST` | The transactional id is empty, or only one of the producer id and epoch is set. |
+//! | `INVALID_TRANSACTION_TIMEOUT` | The timeout is not positive, or exceeds `transaction.max.timeout.ms`. |
+//! | `CONCURRENT_TRANSACTIONS` | The previous transaction's markers are still being written. |
+//! | `PRODUCER_FENCED` | A newer producer has initialized this transactional id. |
+//! | `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` | The coordinator is loading, unavailable or on another broker. |
 
 use klamm_coordinator::transaction::{InitProducerId, Producer, questions};
 use klamm_protocol::error_code::ErrorCode;
@@ -25,7 +26,7 @@ use crate::broker::Broker;
 use crate::transactions::ask_with_fresh_id;
 use klamm_host::Host;
 
-/// From here on a client knows PRODUCER_FENCED.
+/// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 4;
 
 pub(super) async fn handle<H: Host>(
@@ -55,9 +56,9 @@ async fn init<H: Host>(broker: &Broker<H>, request: &InitProducerIdRequest) -> R
         return Err(ErrorCode::InvalidRequest);
     }
     let Some(transactional_id) = &request.transactional_id else {
-        // What an idempotent producer had before is not looked at, as in Kafka.
+        // As in Kafka, an idempotent producer's previous id and epoch are ignored.
         let id = broker.producer_ids.next(&broker.controller).await;
-        // The client asks again.
+        // This error makes the client retry.
         let id = id.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
         return Ok(Producer { id, epoch: ProducerEpoch(0) });
     };

@@ -1,10 +1,14 @@
-//! JoinGroup, versions 0 to 9: a process becomes a member of a classic group, or takes part in its next rebalance.
+//! JoinGroup, versions 0 to 9. A client joins a classic group, or takes part in the group's next rebalance.
 //!
-//! - 1: a rebalance timeout. 4: an id is required (KIP-394). 5: static members (KIP-345). 7: the protocol's type.
-//!   8: a reason. 9: a leader may be told not to assign (KIP-814).
+//! - Version 1: the rebalance timeout.
+//! - Version 4: a member id is required (KIP-394).
+//! - Version 5: static members (KIP-345).
+//! - Version 7: the protocol type.
+//! - Version 8: the reason for joining.
+//! - Version 9: the leader may be instructed to skip the assignment (KIP-814).
 //!
-//! The answer waits for the end of the rebalance. Its errors are those of the group
-//! (`klamm_coordinator::group::classic`), and NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+//! The response waits until the rebalance ends. The errors are `NOT_COORDINATOR`,
+//! `COORDINATOR_LOAD_IN_PROGRESS` and those of the group itself (`klamm_coordinator::group::classic`).
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
@@ -14,11 +18,11 @@ use super::context::Context;
 use super::coordinated::client;
 use klamm_host::Host;
 
-/// Before, the protocol that was chosen cannot be null.
+/// The first version in which the selected protocol may be null.
 const NULL_PROTOCOL_VERSION_MIN: i16 = 7;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, request: JoinGroupRequest) -> JoinGroupResponse {
-    // It may wait for long, and a slice would keep the whole frame.
+    // Copy the id. The request may wait for a long time, and a slice would keep its whole frame in memory.
     let group_id = String::from(&request.group_id);
     let question = questions::join_group(request, cx.version, client(&cx));
     let answer = cx.broker.coordinators.groups.ask(&group_id, question).await;

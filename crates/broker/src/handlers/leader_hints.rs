@@ -1,5 +1,5 @@
-//! Who leads instead: answers to who asked the wrong broker name the leader and where it listens, so that a client need not ask
-//! for the metadata first (KIP-951).
+//! Leader hints (KIP-951). When a client sends a request to the wrong broker, the response names the current
+//! leader and its endpoint, so the client does not have to refresh its metadata first.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,12 @@ use klamm_protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
 use crate::broker::Broker;
 use klamm_host::Host;
 
-/// The first versions that have room for it.
+/// The first Produce version with leader hints.
 const PRODUCE_VERSION_MIN: i16 = 10;
+/// The first Fetch version with leader hints.
 const FETCH_VERSION_MIN: i16 = 16;
 
-/// Adds it to what was refused of a produce request.
+/// Adds hints to the partitions of a Produce response that failed with a leadership error.
 pub(super) fn add_to_produce<H: Host>(
     broker: &Broker<H>,
     listener: &str,
@@ -49,7 +50,7 @@ pub(super) fn add_to_produce<H: Host>(
         .collect();
 }
 
-/// Adds it to what was refused of a fetch.
+/// Adds hints to the partitions of a Fetch response that failed with a leadership error.
 pub(super) fn add_to_fetch<H: Host>(
     broker: &Broker<H>,
     listener: &str,
@@ -81,11 +82,12 @@ pub(super) fn add_to_fetch<H: Host>(
         .collect();
 }
 
-/// The same for the answers to members of share groups, by the fields that hold a partition's errors.
+/// Defines the same function for a share group response, given the fields that hold a partition's errors.
 macro_rules! add_to_share {
     ($name:ident, $api:ident::$response:ident, $($error:ident),+) => {
         pub(super) fn $name<H: Host>(broker: &Broker<H>, listener: &str, response: &mut $api::$response) {
-            let (mut image, mut leaders) = (None, BTreeSet::new());
+            let mut image = None;
+            let mut leaders = BTreeSet::new();
             let error = ErrorCode::NotLeaderOrFollower.code();
             for topic in &mut response.responses {
                 for partition in topic.partitions.iter_mut().filter(|it| $(it.$error == error)||+) {
@@ -130,7 +132,8 @@ fn endpoints<'a>(
     })
 }
 
-/// A partition ends its waits as soon as it hears of another leader, before the broker's own image tells of that.
+/// Returns the most recent metadata. A partition fails its waiting requests as soon as it learns of a new
+/// leader, which is before the broker's own image shows the change.
 fn newest_image<H: Host>(broker: &Broker<H>) -> MetadataImage {
     match broker.controller.remote() {
         Some(controller) => controller.observed().borrow().image.clone(),

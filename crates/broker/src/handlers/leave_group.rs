@@ -1,6 +1,7 @@
-//! LeaveGroup, versions 0 to 5: members of a classic group go, or are removed by an administrator.
+//! LeaveGroup, versions 0 to 5. Members leave a classic group, or an administrator removes them.
 //!
-//! - 3: several members, static ones too (KIP-345), each with an answer. 5: a reason (KIP-800).
+//! - Version 3: several members, including static ones (KIP-345), each with its own result.
+//! - Version 5: the reason for leaving (KIP-800).
 
 use klamm_coordinator::group::questions;
 use klamm_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity};
@@ -8,7 +9,7 @@ use klamm_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupRespons
 use super::context::Context;
 use klamm_host::Host;
 
-/// From here on a request has several members.
+/// The first version in which a request can have several members.
 const MEMBERS_VERSION_MIN: i16 = 3;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: LeaveGroupRequest) -> LeaveGroupResponse {

@@ -1,6 +1,7 @@
-//! ListConfigResources, versions 0 and 1 (KIP-714; 1: every type, KIP-1142).
+//! ListConfigResources, versions 0 and 1 (KIP-714). Version 1 supports all resource types (KIP-1142).
 //!
-//! Topics and brokers are listed whether or not they have configuration, groups and client metrics only with it.
+//! Topics and brokers are always listed. Groups and client metrics are listed only if they have a
+//! configuration.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,9 @@
-//! ListGroups, versions 0 to 5: the groups that this broker coordinates.
+//! ListGroups, versions 0 to 5. Lists the groups that this broker coordinates.
 //!
-//! - 4: by state (KIP-518). 5: by type (KIP-848).
+//! - Version 4: filtering by state (KIP-518).
+//! - Version 5: filtering by type (KIP-848).
 //!
-//! COORDINATOR_LOAD_IN_PROGRESS while one of them is being loaded.
+//! Fails with `COORDINATOR_LOAD_IN_PROGRESS` while any of this broker's coordinator partitions is loading.
 
 use std::collections::BTreeSet;
 
@@ -45,18 +46,19 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListGroupsRequest) 
     ListGroupsResponse { groups, ..Default::default() }
 }
 
-/// Names in lower case; none means all.
+/// A set of state or type names in lower case. An empty set matches everything.
 struct Filter(BTreeSet<String>);
 
 impl Filter {
-    /// More names than there are states or types.
+    /// The longest filter that is passed to a shard. It exceeds the number of states and of types.
     const SHORT_COUNT_MAX: usize = 16;
 
     fn of(names: &[WireStr]) -> Self {
         Self(names.iter().map(|name| name.to_ascii_lowercase()).collect_ordered())
     }
 
-    /// A shard compares each name with each group, so it gets only a short filter.
+    /// Returns the names to pass to a shard. A shard compares each name with each group, so it gets only
+    /// short filters.
     fn for_shard(&self) -> Vec<String> {
         if self.0.len() <= Self::SHORT_COUNT_MAX { self.0.iter().cloned().collect() } else { Vec::new() }
     }

@@ -1,13 +1,14 @@
 //! ListOffsets, versions 1 to 11.
 //!
-//! | timestamp | gives | since |
+//! | Timestamp | Result | First version |
 //! |---|---|---|
-//! | at least 0 | the first record at or after it | 1 |
-//! | -1 latest | high watermark, or last stable offset for read committed | 1 |
-//! | -2 earliest | log start offset | 1 |
-//! | -3 max timestamp | the record with the largest timestamp (KIP-734) | 7 |
-//! | -4 earliest local | log start offset: nothing is tiered (KIP-405) | 8 |
-//! | -5 latest tiered, -6 earliest pending upload | -1: nothing is tiered (KIP-1005, KIP-1023) | 9, 11 |
+//! | 0 or more | The first record at or after that time | 1 |
+//! | -1 (latest) | The high watermark, or the last stable offset for `read_committed` | 1 |
+//! | -2 (earliest) | The log start offset | 1 |
+//! | -3 (max timestamp) | The record with the largest timestamp (KIP-734) | 7 |
+//! | -4 (earliest local) | The log start offset, because there is no tiered storage (KIP-405) | 8 |
+//! | -5 (latest tiered) | -1, because there is no tiered storage (KIP-1005) | 9 |
+//! | -6 (earliest pending upload) | -1, because there is no tiered storage (KIP-1023) | 11 |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,23 +39,24 @@ const EARLIEST_PENDING_UPLOAD: i64 = -6;
 const REPLICATION_WAIT_MS_MAX: u64 = 250;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest) -> ListOffsetsResponse {
-    // Looking for a timestamp reads the log, perhaps from the disk: not on a network worker.
+    // A timestamp lookup reads the log, possibly from disk, so it must not run on a network worker.
     let has_lookup = request
         .topics
         .iter()
         .flat_map(|topic| &topic.partitions)
         .any(|partition| partition.timestamp >= 0 || partition.timestamp == MAX_TIMESTAMP);
-    // Who wrote with acks=1 and asks where the log ends is not told of an earlier end: the flush
-    // under way is waited for.
+    // Wait for any flush in progress. Otherwise a client that has written with `acks=1` could get a latest
+    // offset that does not include its own records.
     let uncommitted: Vec<Arc<Partition>> = if request.replica_id >= 0 {
         Vec::new()
     } else {
         let index = cx.broker.topics.load();
-        let asked = request.topics.iter().filter_map(|topic| Some((index.by_name(&topic.name)?, topic)));
-        let asked = asked.flat_map(|(topic, of)| of.partitions.iter().map(move |asked| (topic, asked)));
-        asked
-            .filter(|(_, asked)| asked.timestamp != EARLIEST && asked.timestamp != EARLIEST_LOCAL)
-            .filter_map(|(topic, asked)| topic.partition(PartitionIndex(asked.partition_index)).ok())
+        let requested = request.topics.iter().filter_map(|topic| Some((index.by_name(&topic.name)?, topic)));
+        let requested =
+            requested.flat_map(|(topic, entry)| entry.partitions.iter().map(move |query| (topic, query)));
+        requested
+            .filter(|(_, query)| query.timestamp != EARLIEST && query.timestamp != EARLIEST_LOCAL)
+            .filter_map(|(topic, query)| topic.partition(PartitionIndex(query.partition_index)).ok())
             .filter(|partition| !partition.is_committed() && partition.has_enough_in_sync())
             .collect()
     };
@@ -65,7 +67,7 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest)
     let deadline = host.mono().plus_ms(REPLICATION_WAIT_MS_MAX);
     for partition in uncommitted {
         tokio::select! { biased;
-            // Whatever ends the wait, the response says how the partition stands then.
+            // However the wait ends, the response reflects the partition's state at that time.
             _ = partition.committed(host) => {}
             () = host.sleep_until(deadline), if !partition.is_alone() => {}
         }
@@ -75,7 +77,8 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest)
     cx.broker.host.offload(Pool::ColdRead, move || answer(&index, &request, version)).await
 }
 
-/// Each partition once; one that is named again may mean either timestamp.
+/// Builds a response with one result per partition. A partition that is listed twice gets `INVALID_REQUEST`,
+/// because it is ambiguous which timestamp applies.
 fn answer(index: &TopicIndex, request: &ListOffsetsRequest, version: i16) -> ListOffsetsResponse {
     let mut by_topic = BTreeMap::<&WireStr, BTreeMap<i32, Option<&ListOffsetsPartition>>>::new();
     for topic in &request.topics {
@@ -101,7 +104,7 @@ fn answer(index: &TopicIndex, request: &ListOffsetsRequest, version: i16) -> Lis
     ListOffsetsResponse { topics: topics.collect(), ..Default::default() }
 }
 
-/// What was found: timestamp, offset, leader epoch; -1 where there is none.
+/// The result of a lookup. A field without a value is -1.
 struct Found {
     timestamp: i64,
     offset: i64,
@@ -123,13 +126,13 @@ fn look_up(
     check_leader_epoch(&partition, wanted.current_leader_epoch)?;
     let limits = partition.view.limits();
     let readable = match isolation_level {
-        // Replicas are told the end.
+        // Replicas get the log end offset.
         _ if is_replica => limits.end,
         1 => limits.last_stable,
         _ => limits.high_watermark,
     };
     if wanted.timestamp == LATEST && !is_replica && !partition.is_watermark_current() {
-        // An earlier leader may have told more (R3).
+        // A previous leader may have reported a higher offset, and the latest offset must not move backwards.
         return Err(if version >= 5 { ErrorCode::OffsetNotAvailable } else { ErrorCode::LeaderNotAvailable });
     }
     let at =

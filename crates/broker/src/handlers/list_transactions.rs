@@ -1,8 +1,10 @@
-//! ListTransactions, versions 0 to 2 (KIP-664): the transactional ids that this broker coordinates.
+//! ListTransactions, versions 0 to 2 (KIP-664). Lists the transactional ids that this broker coordinates.
 //!
-//! - 1: by how long a transaction has run (KIP-994). 2: by an expression for the id (KIP-1152).
+//! - Version 1: filtering by a transaction's duration (KIP-994).
+//! - Version 2: filtering by a regular expression for the id (KIP-1152).
 //!
-//! COORDINATOR_LOAD_IN_PROGRESS while one of them is being loaded; INVALID_REGULAR_EXPRESSION.
+//! Fails with `COORDINATOR_LOAD_IN_PROGRESS` while any of this broker's coordinator partitions is loading,
+//! and with `INVALID_REGULAR_EXPRESSION` for an invalid pattern.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +32,8 @@ pub(super) async fn handle<H: Host>(
         request.state_filters.iter().cloned().partition(|name| is_kafkas(name));
     let mut response = ListTransactionsResponse { unknown_state_filters: unknown, ..Default::default() };
     let states = known.iter().filter_map(state_of).collect_ordered();
-    // Compiling an expression can take milliseconds, and needs no right.
+    // Compiling a regular expression can take milliseconds and requires no permission, so it is offloaded and
+    // charged to the client.
     let filter = match request.transactional_id_pattern.is_some() {
         true => cx.account.offload(&cx.broker.host, Pool::Cpu, move || filter(&request, states)).await,
         false => filter(&request, states),
@@ -45,7 +48,8 @@ pub(super) async fn handle<H: Host>(
     response
 }
 
-/// Two of Kafka's states are never seen, and no mistake of the client's.
+/// Returns true if Kafka has a state with this name. Two of Kafka's states never occur in Klamm, but
+/// filtering by them is not an error.
 fn is_kafkas(name: &str) -> bool {
     matches!(name, "Dead" | "PrepareEpochFence")
         || TransactionState::ALL.into_iter().any(|state| state.name() == name)

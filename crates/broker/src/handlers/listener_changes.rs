@@ -1,5 +1,8 @@
-//! IncrementalAlterConfigs of this broker's own listeners: only here can their stores be opened, wherever the controller is.
-//! What would not work is refused before it is stored; the same values again have the files read anew (T8).
+//! Handles IncrementalAlterConfigs for this broker's own listeners. Only this broker can open their key
+//! stores and trust stores, regardless of where the controller runs.
+//!
+//! A change that would not work is rejected before it is stored. Setting the same values again reloads the
+//! files.
 
 use std::sync::Arc;
 
@@ -15,13 +18,13 @@ use super::context::Context;
 use crate::request::{Frame, Handled};
 use klamm_host::Host;
 
-/// Has `alter` answer, unless a listener could not follow.
+/// Passes the request to `alter`, unless a listener could not apply the change.
 pub(super) fn around<H: Host>(
     cx: Context<H>,
     frame: Frame,
     alter: fn(Context<H>, Frame) -> Handled,
 ) -> Handled {
-    // No file is opened for who has no right to ask (CVE-2026-112375).
+    // No file is opened for an unauthorized client (CVE-2026-112375).
     let may = cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::AlterConfigs));
     let request = frame.clone().decode().ok().filter(|_| may);
     let Some((layers, request)) =
@@ -50,7 +53,8 @@ pub(super) fn around<H: Host>(
     }))
 }
 
-/// `None` if no listener of this broker is meant.
+/// Returns the configuration as it would be after the request, or `None` if the request changes none of this
+/// broker's listeners.
 fn layers_after<H: Host>(cx: &Context<H>, request: &IncrementalAlterConfigsRequest) -> Option<ConfigLayers> {
     let own = ConfigResource::broker(cx.broker.config.node_id);
     let resources = request.resources.iter().filter(|it| {

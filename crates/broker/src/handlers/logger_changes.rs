@@ -1,4 +1,5 @@
-//! IncrementalAlterConfigs of this broker's loggers (KIP-412): no controller hears of them, and a restart forgets them.
+//! Handles IncrementalAlterConfigs for this broker's loggers (KIP-412). The changes are not sent to a
+//! controller, and are lost on restart.
 
 use klamm_cluster::acl::Operation;
 use klamm_cluster::config::AlterOp;
@@ -15,7 +16,8 @@ use super::describe_configs::BROKER_LOGGER;
 use crate::observability::loggers;
 use crate::request::{Frame, Handled, told};
 
-/// Answers for loggers, also while no controller does, and has `alter` answer for other resources.
+/// Handles the logger resources, even while no controller is available, and passes the other resources to
+/// `alter`.
 pub(super) fn around<H: Host>(
     cx: Context<H>,
     frame: Frame,
@@ -40,7 +42,8 @@ pub(super) fn around<H: Host>(
         return alter(cx, frame);
     }
     let answer = async move {
-        let (meta, mut response) = (frame.meta(), IncrementalAlterConfigsResponse::default());
+        let meta = frame.meta();
+        let mut response = IncrementalAlterConfigsResponse::default();
         if !request.resources.is_empty() {
             let others = alter(cx, frame.with(&request)?);
             response = meta.decode(others.finish().await?.without_length())?;
@@ -58,13 +61,14 @@ fn change<H: Host>(
 ) -> Result<(), ApiError> {
     cx.access.iter().try_for_each(|access| access.cluster(Operation::AlterConfigs))?;
     let invalid = |why: &str| ApiError::new(ErrorCode::InvalidRequest, why);
-    let (own, meant) = (cx.broker.config.node_id, &*resource.resource_name);
+    let own = cx.broker.config.node_id;
+    let meant = &*resource.resource_name;
     if meant.parse() != Ok(own.0) {
         return Err(invalid(&format!("Unexpected broker id, expected {own}, but received {meant:.100}")));
     }
     let changes = resource.configs.iter().map(|config| match AlterOp::from_code(config.config_operation) {
         Some(AlterOp::Set) => {
-            Ok((&*config.name, Some(config.value.as_deref().ok_or(invalid("A level is missing"))?)))
+            Ok((&*config.name, Some(config.value.as_deref().ok_or(invalid("The log level is missing"))?)))
         }
         Some(AlterOp::Delete) if *config.name == *loggers::ROOT => {
             Err(invalid("Removing the log level of the root logger is not allowed"))
@@ -73,7 +77,8 @@ fn change<H: Host>(
         _ => Err(invalid("The level of a logger can only be set or deleted")),
     });
     let changes = changes.collect::<Result<Vec<_>, _>>()?;
-    // Beforehand: the request's own line is written by the new levels, which may switch the audit log off.
+    // Write the audit line first. The request's own line is written under the new levels, which may disable
+    // the audit log.
     if !validate_only && loggers::change(&changes, true).is_ok() {
         tracing::info!(target: "klamm::audit", principal = cx.session.asker.principal, levels = ?changes, "loggers");
     }

@@ -1,4 +1,5 @@
-//! Keeps one user's very long ids from making a list too large for everybody. The list APIs have no paging.
+//! Prevents one user's very long ids from making a list response too large for all users. The list APIs have
+//! no pagination.
 
 use klamm_host::Host;
 
@@ -7,15 +8,15 @@ use crate::broker::Broker;
 /// An id up to this length is always listed.
 const ORDINARY_BYTES_MAX: usize = 1_024;
 
-/// Decides for each id of one response whether it is listed.
+/// Decides which ids are included in one list response.
 pub(super) struct LongIds {
     left_bytes: usize,
-    /// The beginning of the first id that was left out.
+    /// The start of the first id that was omitted.
     example: Option<String>,
 }
 
 impl LongIds {
-    /// Long ids get a quarter of a response.
+    /// Creates a budget in which long ids may use a quarter of the maximum response size.
     pub(super) fn within(response_bytes_max: usize) -> Self {
         Self { left_bytes: response_bytes_max / 4, example: None }
     }
@@ -32,15 +33,16 @@ impl LongIds {
         false
     }
 
-    /// Tells the operator if any id was left out.
+    /// Logs a warning if any id was omitted.
     pub(super) fn finish<H: Host>(self, broker: &Broker<H>) {
         if let Some(example) = self.example
             && broker.list_complaints.refused(broker.host.mono())
         {
             tracing::warn!(
                 example,
-                "some ids of more than {ORDINARY_BYTES_MAX} bytes are left out of a list, to stay within \
-                 klamm.response.max.bytes; delete those that are listed to see the rest"
+                "some ids longer than {ORDINARY_BYTES_MAX} bytes were omitted from a list response to \
+                 stay within klamm.response.max.bytes; delete the long ids that are listed to see \
+                 the rest"
             );
         }
     }
@@ -51,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_ids_are_left_out() {
+    fn only_long_ids_are_omitted() {
         let mut ids = LongIds::within(4 * 2_050);
         let admitted = [1_025, 1_025, 1_025, 1_024].map(|bytes| ids.admit(&"x".repeat(bytes)));
         assert_eq!(admitted, [true, true, false, true]);
