@@ -1,11 +1,12 @@
-//! The order of a connection's answers: one slot a request, answered front to back.
+//! Keeps a connection's responses in request order, with one slot per request.
 //!
-//! **Invariant:** a response leaves only when every earlier slot has left (`broker/src/net/connection_tests.rs`).
+//! **Invariant:** a response is sent only after the responses of all earlier slots (tested in
+//! `broker/src/net/connection_tests.rs`).
 
 use std::collections::VecDeque;
 
-/// Requests that one connection may have under way (Kafka's clients use 5; librdkafka up to 1,000,000
-/// when asked, and then waits).
+/// The maximum number of requests in flight on one connection. Kafka's clients use 5. librdkafka can be
+/// configured for up to 1,000,000, and then has to wait.
 pub(crate) const SLOTS_MAX: usize = 128;
 
 /// A slot's state: parked work `P`, or a response `R`.
@@ -37,7 +38,7 @@ impl<P, R> Slots<P, R> {
         self.queue.len() >= SLOTS_MAX
     }
 
-    /// The number that the next slot will have.
+    /// Returns the number that the next slot will have.
     pub(crate) fn next(&self) -> u64 {
         self.first + self.queue.len() as u64
     }
@@ -48,7 +49,7 @@ impl<P, R> Slots<P, R> {
         number
     }
 
-    /// The parked work of a slot; `None` once it was answered.
+    /// Returns the parked work of a slot, or `None` once the slot is complete.
     pub(crate) fn parked(&mut self, number: u64) -> Option<&mut P> {
         let index = usize::try_from(number.checked_sub(self.first)?).ok()?;
         match self.queue.get_mut(index)? {
@@ -57,7 +58,8 @@ impl<P, R> Slots<P, R> {
         }
     }
 
-    /// Answers a parked slot. Without an answer there is no going on: every later one would wait behind it.
+    /// Completes a parked slot. If this fails, the connection must close, because every later response would
+    /// wait for the missing one.
     pub(crate) fn answer<E>(&mut self, number: u64, with: impl FnOnce(P) -> Result<R, E>) -> Result<(), E> {
         let Some(index) = number.checked_sub(self.first).and_then(|index| usize::try_from(index).ok()) else {
             return Ok(());
@@ -70,7 +72,7 @@ impl<P, R> Slots<P, R> {
         Ok(())
     }
 
-    /// The response at the front, if it is ready.
+    /// Removes and returns the first response, if it is ready.
     pub(crate) fn pop_ready(&mut self) -> Option<R> {
         match self.queue.front()? {
             Slot::Parked(_) => None,
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_leave_in_request_order() {
+    fn responses_are_sent_in_request_order() {
         let mut slots = Slots::<&str, String>::default();
         let first = slots.push_parked("a");
         let second = slots.push_parked("b");
@@ -103,6 +105,8 @@ mod tests {
         let order: Vec<_> = std::iter::from_fn(|| slots.pop_ready()).collect();
         assert_eq!(order, ["A", "b", "C"]);
         assert_eq!(slots.next(), 3);
-        slots.answer(first, |_| -> Result<String, ()> { unreachable!("it has left") }).unwrap();
+        slots
+            .answer(first, |_| -> Result<String, ()> { unreachable!("the slot was already removed") })
+            .unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! The rights of one request: who asks, under the ACLs of one image.
+//! Authorizes one request: checks its principal against the ACLs of one image.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -15,13 +15,13 @@ use klamm_security::acl::{Asker, Authorizer};
 use crate::config::BrokerConfig;
 use crate::request::Frame;
 
-/// A denial is logged with this much of the name, which a client may make 32 KiB long.
+/// How much of a resource name is logged with a denial. A client can send a name of up to 32 KiB.
 const LOGGED_NAME_BYTES_MAX: usize = 500;
 
-/// Of one request, which may name hundreds of thousands of resources.
+/// How many denials are logged for one request, which can name hundreds of thousands of resources.
 const LOGGED_DENIALS_MAX: u32 = 50;
 
-/// The authorizer that `config` asks for, without ACLs.
+/// Creates the authorizer that `config` specifies, initially without ACLs.
 pub(super) fn authorizer_of(config: &BrokerConfig) -> Option<Authorizer> {
     let super_users = config.layers.text("super.users").unwrap_or_default();
     config.has_authorizer.then(|| Authorizer::new(super_users, allows_without_acl(config)))
@@ -31,7 +31,7 @@ pub(super) fn allows_without_acl(config: &BrokerConfig) -> bool {
     config.layers.value("allow.everyone.if.no.acl.found") == Some(ConfigValue::Boolean(true))
 }
 
-/// An authorizer that follows the images which it is shown.
+/// An authorizer that updates itself from the ACLs of each image that it is given.
 pub(crate) struct Authorizing(ArcSwap<InForce>);
 
 struct InForce {
@@ -40,7 +40,7 @@ struct InForce {
 }
 
 impl Authorizing {
-    /// `None` where everybody may do everything.
+    /// Returns `None` if no authorizer is configured, in which case everything is allowed.
     pub(crate) fn of(config: &BrokerConfig) -> Option<Self> {
         authorizer_of(config).map(|authorizer| {
             Self(ArcSwap::from_pointee(InForce { authorizer, denial_count: Arc::default() }))
@@ -71,14 +71,14 @@ impl Authorizing {
     }
 }
 
-/// See the module.
+/// The authorization context of one request.
 #[derive(Clone)]
 pub(crate) struct Access {
     in_force: Arc<InForce>,
     asker: Arc<Asker>,
     pub(crate) image: Arc<MetadataImage>,
     api: ApiKey,
-    /// Of the request.
+    /// The API version of the request.
     pub(crate) version: i16,
     denials: Denials,
 }
@@ -94,7 +94,8 @@ impl Clone for Denials {
 }
 
 impl Access {
-    /// For what is left out or has another way: nothing is logged.
+    /// Checks an operation without logging a denial. This is for filtering results, and for checks that have
+    /// a fallback.
     pub(crate) fn allows(&self, operation: Operation, kind: ResourceType, name: &str) -> bool {
         self.in_force.authorizer.check(&self.asker, operation, kind, name).is_ok()
     }
@@ -103,20 +104,22 @@ impl Access {
         self.allows(operation, ResourceType::Cluster, CLUSTER_NAME)
     }
 
-    /// Whether it may know that a topic is there.
+    /// Returns whether the principal may describe `topic`, and so learn that it exists.
     pub(crate) fn sees(&self, topic: &str) -> bool {
         self.allows(Operation::Describe, ResourceType::Topic, topic)
     }
 
-    /// The same for later, without this image.
+    /// Returns [`Self::can_describe_topic`] as a closure for later use, which does not retain the image.
     pub(crate) fn sight(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
-        let (in_force, asker) = (self.in_force.clone(), self.asker.clone());
+        let in_force = self.in_force.clone();
+        let asker = self.asker.clone();
         move |topic| {
             in_force.authorizer.check(&asker, Operation::Describe, ResourceType::Topic, topic).is_ok()
         }
     }
 
-    /// For what was asked for: a denial is logged (A8), and is Kafka's error for such a resource.
+    /// Checks an operation that the client requested explicitly. A denial is logged, and returns Kafka's
+    /// error code for the resource type.
     pub(crate) fn check(
         &self,
         operation: Operation,
@@ -125,7 +128,9 @@ impl Access {
     ) -> Result<(), ErrorCode> {
         self.in_force.authorizer.check(&self.asker, operation, kind, name).map_err(|rule| {
             self.in_force.denial_count.fetch_add(1, Ordering::Relaxed);
-            let (principal, host, api) = (&self.asker.principal, self.asker.host(), self.api.name());
+let principal = &self.asker.principal;
+let host = self.asker.host();
+let api = self.api.name();
             let name = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES_MAX)];
             match self.denials.0.fetch_add(1, Ordering::Relaxed) {
                 ..LOGGED_DENIALS_MAX => {
@@ -162,7 +167,8 @@ impl Access {
         self.check(operation, ResourceType::Topic, name)
     }
 
-    /// For a topic that older versions call by `name` and newer ones by `id`. An id that is not known here passes nowhere.
+    /// Checks a topic that older versions identify by `name` and newer ones by `id`. An id that this node
+    /// does not know is always rejected.
     pub(crate) fn topic_by_either(
         &self,
         operation: Operation,
@@ -179,12 +185,12 @@ impl Access {
         }
     }
 
-    /// On the cluster, or else on this topic.
+    /// Allows the operation if it is permitted on the cluster or on this topic.
     pub(crate) fn cluster_or_topic(&self, operation: Operation, name: &str) -> Result<(), ErrorCode> {
         if self.allows_on_cluster(operation) { Ok(()) } else { self.topic(operation, name) }
     }
 
-    /// What an idempotent producer needs (A6).
+    /// Checks what an idempotent producer needs: `Write` on any topic, or `IdempotentWrite` on the cluster.
     pub(crate) fn idempotent_write(&self) -> Result<(), ErrorCode> {
         if self.in_force.authorizer.may_write_some_topic(&self.asker) {
             Ok(())
@@ -197,7 +203,8 @@ impl Access {
         self.in_force.authorizer.is_super_user(&self.asker.principal)
     }
 
-    /// Leaves of a resource's authorized operations (KIP-430) those that are; a field that was not asked for stays.
+    /// Reduces a resource's authorized operations (KIP-430) to those that the principal may perform. The
+    /// field is left unchanged if the client did not request it.
     pub(crate) fn narrow(&self, operations: &mut i32, kind: ResourceType, name: &str) {
         if *operations > 0 {
             let is_told = kind != ResourceType::Cluster || self.allows_on_cluster(Operation::Describe);

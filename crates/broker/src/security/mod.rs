@@ -1,5 +1,6 @@
-//! What stands between a socket and the handlers: TLS, the login, and who may do what. Listeners for clients, between
-//! brokers and to controllers all go by this; what is computed is `klamm-security`'s.
+//! The layers between a socket and the handlers: TLS, authentication and authorization.
+//!
+//! Client, inter-broker and controller listeners all use this module. The algorithms are in `klamm-security`.
 
 mod access;
 pub(crate) mod authorization;

@@ -1,7 +1,6 @@
-//! How many connections there may be: in all and from one address (`max.connections`,
-//! `max.connections.per.ip`).
+//! Limits the number of connections, in total (`max.connections`) and per address (`max.connections.per.ip`).
 //!
-//! **Invariant:** a [`ConnectionPermit`] counts until it is dropped.
+//! **Invariant:** a [`ConnectionPermit`] counts against the limits until it is dropped.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,20 +8,20 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
-/// The counts; shared by every listener.
+/// The connection counts, shared by all listeners.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionLimits {
     counts: Mutex<Counts>,
-    /// Notified when a connection has ended.
+    /// Notified when a connection closes.
     freed: Notify,
 }
 
-/// What is allowed now; both limits can change while the broker runs.
+/// The current limits. Both can change while the broker runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Allowed {
-    /// Connections in all.
+    /// The maximum number of connections in total.
     pub(crate) count_max: usize,
-    /// Connections from the address in question.
+    /// The maximum number of connections from this address.
     pub(crate) per_ip_max: usize,
 }
 
@@ -35,13 +34,13 @@ struct Counts {
 /// Which limit a connection would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Full {
-    /// `max.connections`: it waits until another one ends.
+    /// `max.connections`: the connection waits until another one closes.
     All,
-    /// `max.connections.per.ip`: it is closed.
+    /// `max.connections.per.ip`: the connection is closed.
     Ip,
 }
 
-/// The right to be connected.
+/// A permit for one open connection.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     limits: Arc<ConnectionLimits>,
@@ -49,19 +48,19 @@ pub(crate) struct ConnectionPermit {
 }
 
 impl ConnectionLimits {
-    /// Connections now open.
+    /// Returns the number of open connections.
     pub(crate) fn count(&self) -> usize {
-        self.counts.lock().expect("nothing panics in here").all
+        self.counts.lock().expect("no code panics while holding this lock").all
     }
 
-    /// Returns when a connection has ended since the last call.
+    /// Resolves once a connection has closed since the last call.
     pub(crate) async fn freed(&self) {
         self.freed.notified().await;
     }
 
-    /// A permit for a connection from `ip`, or the limit it would exceed.
+    /// Returns a permit for a connection from `ip`, or the limit that it would exceed.
     pub(crate) fn admit(self: &Arc<Self>, ip: IpAddr, allowed: Allowed) -> Result<ConnectionPermit, Full> {
-        let mut counts = self.counts.lock().expect("nothing panics in here");
+        let mut counts = self.counts.lock().expect("no code panics while holding this lock");
         if counts.all >= allowed.count_max {
             return Err(Full::All);
         }
@@ -77,7 +76,7 @@ impl ConnectionLimits {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut counts = self.limits.counts.lock().expect("nothing panics in here");
+        let mut counts = self.limits.counts.lock().expect("no code panics while holding this lock");
         counts.all -= 1;
         if let Some(of_ip) = counts.by_ip.get_mut(&self.ip) {
             *of_ip -= 1;
@@ -95,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_limits_hold_and_are_given_back() {
+    fn both_limits_are_enforced_and_permits_are_released() {
         let here: IpAddr = [127, 0, 0, 1].into();
         let there: IpAddr = [127, 0, 0, 2].into();
         let limits = Arc::new(ConnectionLimits::default());

@@ -1,15 +1,18 @@
 //! A budget that connections share, divided fairly among their owners once it runs out.
 //!
-//! While there is enough, every request for more is granted. After that, an owner's fair share is the budget divided by the
-//! number of owners that hold some of it:
+//! While the budget has capacity, every request for more is granted. After that, an owner's fair share is the
+//! budget divided by the number of owners that hold some of it:
 //!
-//! - An owner that stays within its share is granted at once, and connections of owners above their share are evicted.
-//! - Any other owner waits. After a while it may evict stale holdings: its own, or those of owners above their share.
+//! - An owner that stays within its share is granted immediately, and connections of owners above their share
+//!   are evicted.
+//! - Any other owner waits. After a while it may evict stale holdings: its own, or those of owners above
+//!   their share.
 //!
-//! This module frees nothing itself: an evicted connection closes, and an evicted fetch stops waiting. Time is an argument.
+//! This module frees nothing itself: an evicted connection closes, and an evicted fetch stops waiting. The
+//! current time is passed as an argument.
 //!
-//! **Invariants:** an owner within its share is never evicted by another owner; the holdings that are not pinned add
-//! up to at most twice the budget.
+//! **Invariants:** an owner within its share is never evicted by another owner, and the holdings that are not
+//! pinned add up to at most twice the budget.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,7 +33,7 @@ pub(crate) struct FairBudget {
     ledger: Mutex<Ledger>,
 }
 
-/// What one connection holds of a [`FairBudget`]. Dropping it gives everything back.
+/// The part of a [`FairBudget`] that one connection holds. Dropping it releases the whole amount.
 #[derive(Debug)]
 pub(crate) struct Holding {
     budget: Arc<FairBudget>,
@@ -40,7 +43,7 @@ pub(crate) struct Holding {
     eviction: Arc<Eviction>,
 }
 
-/// Tells a connection that it must close.
+/// Signals to a connection that it must close.
 #[derive(Debug, Default)]
 pub(crate) struct Eviction {
     has_happened: AtomicBool,
@@ -77,7 +80,7 @@ impl FairBudget {
         })
     }
 
-    /// An empty holding. This takes no lock.
+    /// Creates an empty holding. This takes no lock.
     pub(crate) fn holding(self: &Arc<Self>, owner: Arc<str>) -> Holding {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         Holding { budget: self.clone(), owner, id, amount: 0, eviction: Arc::default() }
@@ -88,7 +91,7 @@ impl FairBudget {
     }
 
     fn lock(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().expect("nothing panics in here")
+        self.ledger.lock().expect("no code panics while holding this lock")
     }
 }
 
@@ -105,7 +108,8 @@ impl Holding {
         self.eviction.clone()
     }
 
-    /// For memory that its holder cannot give up early, and that is freed soon by itself: others wait for it.
+    /// Exempts this holding from eviction, so that others wait for it. This is for memory that cannot be
+    /// released early but will be released soon.
     pub(crate) fn pin(&self) {
         self.eviction.is_pinned.store(true, Ordering::Relaxed);
     }
@@ -127,7 +131,8 @@ impl Holding {
         let fits = |ledger: &Ledger| ledger.total + more <= budget.amount_max;
         let is_within_share = own.unwrap_or(0) + more <= share;
         if is_within_share {
-            // Only as much as this request needs: an earlier overdraft is not its business.
+            // Evict only as much as this request needs, because it is not responsible for an earlier
+            // overdraft.
             let goal = ledger.total.saturating_sub(more);
             while !fits(&ledger) && ledger.total > goal && ledger.evict(|_, total| total > share, |_| true) {}
         } else if has_waited {
@@ -147,7 +152,7 @@ impl Holding {
         is_granted
     }
 
-    /// Records what the connection really holds, whether or not the budget has room for it.
+    /// Records the amount that the connection actually holds, even if it exceeds the budget.
     pub(crate) fn set(&mut self, amount: usize, now: MonoMs) {
         if amount == self.amount {
             return;
@@ -174,7 +179,7 @@ impl Drop for Holding {
 }
 
 impl Eviction {
-    /// Returns once the holding has been evicted.
+    /// Resolves once the holding has been evicted.
     pub(crate) async fn happened(&self) {
         self.notify.notified().await;
     }
@@ -219,7 +224,7 @@ impl Ledger {
             Some((owner.total, name.clone(), *id))
         });
         let Some((_, name, id)) = candidates.max() else { return false };
-        let entry = self.remove(&name, id).expect("it was just found");
+        let entry = self.remove(&name, id).expect("the entry was found above");
         entry.eviction.has_happened.store(true, Ordering::Relaxed);
         entry.eviction.notify.notify_one();
         true
@@ -266,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pinned_holding_is_waited_for() {
+    fn a_pinned_holding_is_not_evicted() {
         let budget = FairBudget::new(100);
         let pinned = granted(&budget, "ann", 100);
         pinned.pin();

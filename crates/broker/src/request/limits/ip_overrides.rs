@@ -1,6 +1,7 @@
-//! `max.connections.per.ip.overrides`: how many connections single addresses may have.
+//! `max.connections.per.ip.overrides`: connection limits for individual addresses.
 //!
-//! Host names are looked up when the setting changes, beside the connections: a name server may be slow.
+//! When the setting changes, host names are resolved in a background task, so that a slow name server does
+//! not delay connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use arc_swap::ArcSwap;
 
 use klamm_host::Host;
 
-/// The setting as it stands, by address.
+/// The current value of the setting, by address.
 #[derive(Debug, Default)]
 pub(crate) struct IpOverrides {
     current: Arc<ArcSwap<Parsed>>,
@@ -23,7 +24,8 @@ struct Parsed {
 }
 
 impl IpOverrides {
-    /// What `text`, the setting, allows for `ip`; `None` where it does not name it.
+    /// Returns the limit for `ip` according to `text`, the value of the setting, or `None` if `ip` has no
+    /// override.
     pub(crate) fn count_max<H: Host>(&self, host: &H, text: &str, ip: IpAddr) -> Option<usize> {
         if self.current.load().text != text {
             self.take_over(host, text);
@@ -46,13 +48,16 @@ impl IpOverrides {
         if names.is_empty() {
             return;
         }
-        let (current, looking, text) = (self.current.clone(), host.clone(), text.to_owned());
+        let current = self.current.clone();
+        let looking = host.clone();
+        let text = text.to_owned();
         host.spawn("names", async move {
             for (name, count) in names {
                 match looking.look_up(&name).await {
                     Ok(found) => by_ip.extend(found.into_iter().map(|ip| (ip.to_canonical(), count))),
                     Err(error) => tracing::warn!(
-                        name, %error, "max.connections.per.ip.overrides: the name has no address, so its limit does not apply"
+                        name, %error, "max.connections.per.ip.overrides: cannot resolve the host name, so its limit \
+                             does not apply"
                     ),
                 }
             }

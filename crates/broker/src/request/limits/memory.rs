@@ -1,12 +1,12 @@
-//! One budget for all the bytes that connections hold of requests.
+//! A single budget for all the request bytes that connections hold.
 //!
-//! **Invariant:** what is claimed is given back when the claim is dropped; a
-//! connection that gets no room stops reading until another gives some back.
+//! **Invariant:** a claim releases its bytes when it is dropped. A connection that cannot claim memory stops
+//! reading until another releases some.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The budget; shared by every connection.
+/// The budget, shared by all connections.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     bytes_max: usize,
@@ -18,13 +18,13 @@ impl MemoryBudget {
         Arc::new(Self { bytes_max, used_bytes: AtomicUsize::new(0) })
     }
 
-    /// Bytes claimed now.
+    /// Returns the number of bytes currently claimed.
     pub(crate) fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
     }
 }
 
-/// What one connection holds of the budget.
+/// The part of the budget that one connection holds.
 #[derive(Debug)]
 pub(crate) struct MemoryClaim {
     budget: Arc<MemoryBudget>,
@@ -40,12 +40,13 @@ impl MemoryClaim {
         self.bytes
     }
 
-    /// Grows or shrinks the claim to `bytes`; false, and nothing changed, without room.
+    /// Grows or shrinks the claim to `bytes`. Returns false, leaving the claim unchanged, if the budget is
+    /// exhausted.
     pub(crate) fn resize(&mut self, bytes: usize) -> bool {
         self.resize_within(bytes, self.budget.bytes_max)
     }
 
-    /// The same within twice the budget, for an owner that others have crowded out.
+    /// Like `resize`, but allows up to twice the budget. This is for an owner that others have crowded out.
     pub(crate) fn overdraw(&mut self, bytes: usize) -> bool {
         self.resize_within(bytes, self.budget.bytes_max.saturating_mul(2))
     }
@@ -73,14 +74,14 @@ impl MemoryClaim {
         claimed.is_ok()
     }
 
-    /// All of the claim, for another holder of what it stands for; nothing is left here.
+    /// Moves the whole claim to a new holder of the memory, leaving this claim empty.
     pub(crate) fn take(&mut self) -> Self {
         let rest = Self::new(self.budget.clone());
         std::mem::replace(self, rest)
     }
 
-    /// Grows the claim to `bytes` whether there is room or not: for the few bytes that every
-    /// connection may hold, so that one which sends small requests is served under any pressure.
+    /// Grows the claim to `bytes` even if the budget is exhausted. This is for the few bytes that every
+    /// connection may hold, so that a connection with small requests is served under any memory pressure.
     pub(crate) fn force(&mut self, bytes: usize) {
         if !self.resize(bytes) {
             self.budget.used_bytes.fetch_add(bytes - self.bytes, Ordering::Relaxed);

@@ -1,28 +1,30 @@
-//! Limits how many responses one owner can have built from the broker's state at a time.
+//! Limits how many responses can be built from the broker's state for one owner at a time.
 //!
-//! Such a response may be large although its request is tiny, and nothing counts it until it is encoded. While its handler
-//! waits for a coordinator, a thousand other connections could build the same.
+//! Such a response can be large even though its request is tiny, and it is not charged to any budget until it
+//! is encoded. While its handler waits for a coordinator, a thousand other connections could build the same
+//! response.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// More than one, so that a request that waits for a stalled coordinator does not hold up all others of its owner.
+/// The limit is more than one, so that a request that waits for a stalled coordinator does not block all
+/// other requests of its owner.
 const PER_OWNER_MAX: usize = 2;
 
-/// The queues of all owners.
+/// One semaphore for each owner.
 #[derive(Debug, Default)]
 pub(crate) struct Turns(Mutex<BTreeMap<Arc<str>, Weak<Semaphore>>>);
 
 impl Turns {
-    /// Waits behind the earlier requests of `owner`. The turn lasts until it is dropped.
+    /// Waits for a permit, after the earlier requests of `owner`. The permit is held until it is dropped.
     pub(crate) async fn take(&self, owner: Arc<str>) -> OwnedSemaphorePermit {
-        self.queue_of(owner).acquire_owned().await.expect("it is never closed")
+        self.queue_of(owner).acquire_owned().await.expect("the semaphore is never closed")
     }
 
     fn queue_of(&self, owner: Arc<str>) -> Arc<Semaphore> {
-        let mut queues = self.0.lock().expect("nothing panics in here");
+        let mut queues = self.0.lock().expect("no code panics while holding this lock");
         queues.retain(|_, queue| queue.strong_count() > 0);
         let queue = queues
             .get(&owner)
@@ -40,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_waits_only_for_its_own_turns() {
+    fn an_owner_waits_only_for_its_own_permits() {
         let turns = Turns::default();
         let taken = ["bob", "bob", "bob", "ann"].map(|owner| turns.take(owner.into()).now_or_never());
         assert_eq!(taken.each_ref().map(Option::is_some), [true, true, false, true]);

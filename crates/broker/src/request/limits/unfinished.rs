@@ -1,10 +1,12 @@
-//! Requests that have begun and do not come on, and which of them goes when others need the memory.
+//! Tracks partially received requests, and chooses which one to evict when others need the memory.
 //!
-//! Pure: time is an argument. It frees nothing itself: who is told closes its connection. Time in which a request could
-//! not be read for want of memory is not its peer's. The owner that holds the most loses its requests first, and an owner
-//! within an equal share may overdraw the budget instead of waiting behind it.
+//! This module does no I/O and takes the current time as an argument. It frees nothing itself: an evicted
+//! request's connection closes. Time during which a request could not be read for lack of memory does not
+//! count against its peer. The owner that holds the most memory loses its requests first, and an owner within
+//! an equal share may overdraw the budget instead of waiting for that owner.
 //!
-//! **Invariant:** while a request that began long ago can be read, nobody is told who had less than [`GRACE_MS`] to send.
+//! **Invariant:** while an old request can be read, no request is evicted whose peer has had less than
+//! [`GRACE_MS`] to send it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,12 +15,12 @@ use std::sync::{Arc, Mutex};
 use klamm_protocol::time::MonoMs;
 use tokio::sync::Notify;
 
-/// What a peer has at least to send a request.
+/// The minimum time that a peer gets to send a request.
 const GRACE_MS: u64 = 2_000;
-/// After so long without memory for any of them, they wait for one another.
+/// If no request has obtained memory for this long, the requests are waiting for one another.
 const DEADLOCK_MS: u64 = 5_000;
 
-/// Every connection's unfinished request that holds more memory than all may have.
+/// All partially received requests that hold more memory than every connection is guaranteed.
 #[derive(Debug, Default)]
 pub(crate) struct UnfinishedRequests {
     all: Mutex<Registered>,
@@ -55,9 +57,9 @@ struct Progress {
     owner: Arc<str>,
     began: MonoMs,
     bytes: usize,
-    /// Its part of the budget.
+    /// The number of bytes that the request holds of the budget.
     held_bytes: usize,
-    /// How long it could not be read, up to the last change of that.
+    /// How long the request was starved of memory, excluding the current period of starvation.
     starved_ms: u64,
     starved_since: Option<MonoMs>,
     dismissal: Arc<Dismissal>,
@@ -70,7 +72,7 @@ impl Progress {
     }
 }
 
-/// How a connection hears that its request has to go.
+/// Signals to a connection that its request has been evicted.
 #[derive(Debug, Default)]
 pub(crate) struct Dismissal {
     is_told: AtomicBool,
@@ -78,13 +80,13 @@ pub(crate) struct Dismissal {
 }
 
 impl Dismissal {
-    /// Returns once it was told.
+    /// Resolves once the request has been evicted.
     pub(crate) async fn told(&self) {
         self.notify.notified().await;
     }
 }
 
-/// One of them; it counts until it is dropped.
+/// A partially received request. It is tracked until it is dropped.
 #[derive(Debug)]
 pub(crate) struct UnfinishedRequest {
     requests: Arc<UnfinishedRequests>,
@@ -93,7 +95,7 @@ pub(crate) struct UnfinishedRequest {
 }
 
 impl UnfinishedRequests {
-    /// A request has begun.
+    /// Starts tracking a request.
     pub(crate) fn begin(
         self: &Arc<Self>,
         owner: Arc<str>,
@@ -110,7 +112,7 @@ impl UnfinishedRequests {
             starved_since: None,
             dismissal: dismissal.clone(),
         };
-        let mut all = self.all.lock().expect("nothing panics in here");
+        let mut all = self.all.lock().expect("no code panics while holding this lock");
         let id = all.next_id;
         all.next_id += 1;
         all.by_id.insert(id, progress);
@@ -118,10 +120,10 @@ impl UnfinishedRequests {
         UnfinishedRequest { requests: self.clone(), id, dismissal }
     }
 
-    /// Frees memory by dismissing the slowest request of the owner that holds the most. If all of that owner's requests are
-    /// stuck waiting for memory, the newest is dismissed.
+    /// Frees memory by evicting the slowest request of the owner that holds the most. If all of that owner's
+    /// requests are stuck waiting for memory, the newest is evicted.
     pub(crate) fn dismiss_one(&self, now: MonoMs) {
-        let mut all = self.all.lock().expect("nothing panics in here");
+        let mut all = self.all.lock().expect("no code panics while holding this lock");
         let Some((largest, _)) = all.by_owner.iter().max_by_key(|(_, owner)| owner.held_bytes) else {
             return;
         };
@@ -142,7 +144,7 @@ impl UnfinishedRequests {
 impl UnfinishedRequest {
     /// Records how many bytes have arrived, how much of the budget the request holds, and whether it is waiting for memory.
     pub(crate) fn note(&self, now: MonoMs, bytes: usize, held_bytes: usize, is_starved: bool) {
-        let all = &mut *self.requests.all.lock().expect("nothing panics in here");
+        let all = &mut *self.requests.all.lock().expect("no code panics while holding this lock");
         let Some(progress) = all.by_id.get_mut(&self.id) else { return };
         let owner = all.by_owner.get_mut(&progress.owner).expect("every request has an owner");
         owner.held_bytes = owner.held_bytes - progress.held_bytes + held_bytes;
@@ -158,9 +160,10 @@ impl UnfinishedRequest {
         }
     }
 
-    /// True if other owners compete for a budget of `bytes_max`, and its own holds less than an equal share.
+    /// Returns true if other owners compete for a budget of `bytes_max`, and this request's owner holds less
+    /// than an equal share.
     pub(crate) fn is_within_share(&self, bytes_max: usize) -> bool {
-        let all = self.requests.all.lock().expect("nothing panics in here");
+        let all = self.requests.all.lock().expect("no code panics while holding this lock");
         let Some(progress) = all.by_id.get(&self.id) else { return false };
         all.by_owner.len() > 1 && all.by_owner[&progress.owner].held_bytes < bytes_max / all.by_owner.len()
     }
@@ -172,7 +175,7 @@ impl UnfinishedRequest {
 
 impl Drop for UnfinishedRequest {
     fn drop(&mut self) {
-        self.requests.all.lock().expect("nothing panics in here").remove(self.id);
+        self.requests.all.lock().expect("no code panics while holding this lock").remove(self.id);
     }
 }
 
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_goes_and_nobody_who_had_no_time() {
+    fn the_slowest_request_is_evicted_but_none_within_its_grace_period() {
         let requests = Arc::default();
         let starved = begin(&requests, 0, 1, true);
         let quick = begin(&requests, 0, 1_000_000, false);
@@ -206,7 +209,7 @@ mod tests {
         requests.dismiss_one(MonoMs(5_001));
         requests.dismiss_one(MonoMs(5_001));
         assert_eq!(gone(), [false, true, true, false]);
-        // Once it can be read it has its time, too.
+        // The starved request's grace period starts only once it can be read.
         starved.note(MonoMs(5_001), 1, 1, false);
         requests.dismiss_one(MonoMs(5_002));
         assert!(!starved.has_to_go());
@@ -215,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_that_holds_the_most_pays() {
+    fn the_owner_that_holds_the_most_is_evicted_first() {
         let requests = Arc::default();
         let anns = begin(&requests, 0, 10, false);
-        assert!(!anns.is_within_share(100), "nobody competes");
+        assert!(!anns.is_within_share(100), "there is no competing owner");
         let bobs = requests.begin("bob".into(), MonoMs(0), Arc::default());
         bobs.note(MonoMs(0), 90, 90, false);
         assert_eq!([&anns, &bobs].map(|request| request.is_within_share(100)), [true, false]);
@@ -227,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn of_those_that_wait_for_one_another_the_newest_goes() {
+    fn the_newest_request_is_evicted_to_break_a_deadlock() {
         let requests = Arc::default();
         let all = [0, 1, 2].map(|at| begin(&requests, at, 100, true));
         requests.dismiss_one(MonoMs(DEADLOCK_MS));

@@ -1,4 +1,5 @@
-//! What needs a right on the cluster, or none; and configurations, which need that of their resource.
+//! APIs that require a permission on the cluster or none at all, and the config APIs, which require a
+//! permission on each resource.
 
 use klamm_cluster::acl::CLUSTER_NAME;
 use klamm_cluster::acl::Operation::{Alter, AlterConfigs, ClusterAction, Describe, DescribeConfigs};
@@ -21,9 +22,9 @@ use klamm_protocol::messages::{
 use super::{Guarded, Verdict, amend, message, take_denied};
 use crate::security::access::Access;
 
-whole! {
+top_level_check! {
     |access, _| access.cluster(ClusterAction) =>
-        // Of a controller; a broker's has a form of its own.
+        // This is the controller's Fetch. A broker's Fetch is authorized in `records`.
         fetch::FetchRequest,
         fetch_snapshot::FetchSnapshotRequest,
         vote::VoteRequest,
@@ -40,7 +41,8 @@ whole! {
         describe_log_dirs::DescribeLogDirsRequest;
     |access, _| access.cluster(DescribeConfigs) =>
         list_config_resources::ListConfigResourcesRequest;
-    // Open to all. Who may do what with a token follows from the token, which its handlers look at.
+    // These APIs need no ACL. Permissions on a delegation token depend on the token, so its handlers check
+    // them.
     |_access, _| Ok::<_, ErrorCode>(()) =>
         get_telemetry_subscriptions::GetTelemetrySubscriptionsRequest,
         push_telemetry::PushTelemetryRequest,
@@ -52,7 +54,7 @@ whole! {
         describe_delegation_token::DescribeDelegationTokenRequest;
 }
 
-/// The same for answers that have a message beside the code.
+/// Like `top_level_check!`, for responses that also have a top-level error message.
 macro_rules! with_message {
     ($($operation:ident: $($api:ty),+;)*) => {$($(
         impl Guarded for $api {
@@ -76,7 +78,8 @@ with_message! {
         update_features::UpdateFeaturesRequest;
 }
 
-/// Before any value is looked at (CVE-2026-112375).
+/// Implements [`Guarded`] for the config APIs. Authorization runs before any value is examined
+/// (CVE-2026-112375).
 macro_rules! configs {
     ($($api:ty: $operation:ident, $field:ident of $module:ident::$result:ident;)*) => {$(
         impl Guarded for $api {
@@ -188,7 +191,7 @@ impl Guarded for elect_leaders::ElectLeadersRequest {
                 partition_result: it.partitions.into_iter().map(partition).collect(),
             }
         });
-        // Version 0 has no code of the whole.
+        // Version 0 has no top-level error code.
         let error_code = if access.version == 0 { 0 } else { error_code };
         Err(Self::Response { error_code, replica_election_results: results.collect(), ..Default::default() })
     }

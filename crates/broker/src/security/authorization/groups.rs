@@ -1,4 +1,4 @@
-//! Groups and their offsets: a right on the group first, then on each topic.
+//! Authorization of groups and their offsets. The group is checked first, then each topic.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use klamm_protocol::messages::{
 use super::{Guarded, Verdict, amend, message, take_denied};
 use crate::security::access::Access;
 
-whole! {
+top_level_check! {
     |access, request| access.group(Read, &request.group_id) =>
         sync_group::SyncGroupRequest,
         heartbeat::HeartbeatRequest,
@@ -31,7 +31,7 @@ impl Guarded for find_coordinator::FindCoordinatorRequest {
             1 => access.transactional_id(Describe, key),
             _ => access.cluster(ClusterAction),
         };
-        // Several keys came with version 4.
+        // Version 4 introduced multiple keys.
         if access.version < 4 {
             let Err(error_code) = check(&self.key).map_err(ErrorCode::code) else { return Ok(None) };
             return Err(Self::Response {
@@ -69,7 +69,7 @@ impl Guarded for join_group::JoinGroupRequest {
 }
 
 impl Guarded for list_groups::ListGroupsRequest {
-    /// Its handler leaves out what is hidden, shard by shard.
+    /// The handler omits the groups that the principal may not see, one shard at a time.
     fn guard(&mut self, _: Access) -> Verdict<Self> {
         Ok(None)
     }
@@ -193,7 +193,7 @@ impl Guarded for offset_delete::OffsetDeleteRequest {
 
 impl Guarded for offset_fetch::OffsetFetchRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        // Several groups came with version 8.
+        // Version 8 introduced multiple groups.
         if access.version < 8 {
             return of_one_group(self, access);
         }
@@ -268,7 +268,7 @@ fn of_one_group(
         },
     );
     match whole {
-        // Version 1 has no code of the whole.
+        // Version 1 has no top-level error code.
         Err(_) if access.version < 2 => Err(OffsetFetchResponse { topics: denied, ..Default::default() }),
         Err(error) => Err(OffsetFetchResponse { error_code: error.code(), ..Default::default() }),
         Ok(()) => amend(move |response: &mut OffsetFetchResponse| {

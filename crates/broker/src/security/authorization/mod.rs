@@ -1,10 +1,14 @@
-//! What each API needs, as Kafka checks it. A request meets its handler only through [`Guarded`], so that a new API does
-//! not compile without a decision; Produce and Fetch, which have a form of their own, ask in [`records`].
+//! The permissions that each API requires, checked as Kafka checks them.
 //!
-//! **Invariant:** the check stands before the lookup: what is denied looks the same whether it is there or not.
+//! A request reaches its handler only through [`Guarded`], so a new API does not compile until its
+//! authorization is defined. Produce and Fetch have their own request paths, and use the functions in
+//! [`records`].
+//!
+//! **Invariant:** authorization comes before any lookup, so a denial looks the same whether or not the
+//! resource exists.
 
-/// APIs that need one thing, and say so by the code of the whole answer.
-macro_rules! whole {
+/// Implements [`Guarded`] for APIs that need a single check and report a denial in the top-level error code.
+macro_rules! top_level_check {
     ($(|$access:ident, $request:pat_param| $check:expr => $($api:ty),+;)*) => {$($(
         impl Guarded for $api {
             fn guard(&mut self, $access: Access) -> Verdict<Self> {
@@ -30,15 +34,16 @@ use klamm_protocol::wire::{Request, WireStr};
 use crate::security::access::Access;
 pub(crate) use records::{fetched_partitions, transactional_batches};
 
-/// The whole answer to a request that is refused; else what is to be done to its handler's.
+/// The result of authorizing a request. `Err` is the complete response to a denied request. `Ok` may contain
+/// a change to apply to the handler's response.
 pub(crate) type Verdict<R> = Result<Option<Amendment<<R as Request>::Response>>, <R as Request>::Response>;
 
-/// Adds to an answer what was denied, and takes out what is hidden.
+/// Adds the denied entries to a response, and removes entries that the principal may not see.
 type Amendment<R> = Box<dyn FnOnce(&mut R) + Send>;
 
-/// A request with a decision about rights.
+/// A request whose authorization is defined.
 pub(crate) trait Guarded: Request<Response: 'static> + Sized {
-    /// Takes out of the request what its sender may not ask.
+    /// Authorizes the request, and removes the entries that its principal may not access.
     fn guard(&mut self, access: Access) -> Verdict<Self>;
 }
 
@@ -46,7 +51,8 @@ fn amend<R>(change: impl FnOnce(&mut R) + Send + 'static) -> Result<Option<Amend
     Ok(Some(Box::new(change)))
 }
 
-/// Takes what `check` denies out of `asked`, and gives what `refuse` makes of each with its error code.
+/// Removes the entries that `check` denies from `entries`, and returns the result of calling `reject` on each
+/// with its error code.
 fn take_denied<T, A>(
     asked: &mut Vec<T>,
     check: impl Fn(&T) -> Result<(), ErrorCode>,
@@ -62,7 +68,7 @@ fn take_denied<T, A>(
     denied
 }
 
-/// Kafka's text for a denial, which its tools print.
+/// Returns Kafka's message for a denial, which its tools print.
 fn message(error_code: i16) -> Option<WireStr> {
     Some(WireStr::from(match ErrorCode::of(error_code) {
         ErrorCode::TopicAuthorizationFailed => "Topic authorization failed.",
