@@ -1,4 +1,7 @@
-//! Whole nodes in one simulated world, and a machine for their clients: what the tests in this folder do to them.
+//! The harness for simulation tests of a whole cluster.
+//!
+//! A [`Cluster`] runs complete nodes in one simulated world, together with one machine for their clients. The
+//! tests in the submodules use it to start and stop nodes and to inject faults.
 
 mod availability;
 mod bootstrapping;
@@ -31,17 +34,17 @@ const NODES: [i32; 3] = [1, 2, 3];
 const CONTROLLER: i32 = 4;
 const STATIC: &str = "controller.quorum.voters=1@n1:9093,2@n2:9093,3@n3:9093";
 const DYNAMIC: &str = "controller.quorum.bootstrap.servers=n1:9093,n2:9093,n3:9093";
-/// So long everything takes at most to be well again.
+/// The longest time that the cluster may take to recover after all faults have ended.
 const CALM_MS_MAX: u64 = 180_000;
 
 fn name(node: i32) -> String {
     format!("n{node}")
 }
 
-/// Machines, on some of which a node runs.
+/// A set of simulated machines, each of which may run a node.
 struct Cluster {
     world: SimWorld,
-    /// Of every start.
+    /// Settings that apply to every node each time it starts.
     settings: Vec<String>,
     /// The nodes that [`Cluster::start_all`] and [`Cluster::heal`] act on.
     nodes: Vec<i32>,
@@ -52,17 +55,17 @@ struct Cluster {
 #[derive(Default)]
 struct Machine {
     disk: Arc<MemoryDisk>,
-    /// Settings of this machine, which override those of the cluster.
+    /// Settings for this machine only. They override those of the cluster.
     settings: Vec<String>,
     process: Option<Process>,
     presence: Rc<Presence>,
-    /// Why its last process ended by itself.
+    /// The reason why the machine's last process exited without being killed.
     last_words: String,
 }
 
 struct Process {
     host: SimHost,
-    /// Starts the node and keeps it, as the binary does.
+    /// Starts and runs the node as the binary does, and resolves to the exit reason.
     life: Pin<Box<dyn Future<Output = String>>>,
     progress: Progress,
     sigterm: Arc<Notify>,
@@ -77,12 +80,12 @@ enum Phase {
     Stopping,
 }
 
-/// What a machine's process is doing. Clients use it to tell a hang from an outage.
+/// The state of a machine's process. Clients use it to distinguish a hang from an outage.
 #[derive(Default)]
 struct Presence {
     phase: Cell<Phase>,
     is_suspended: Cell<bool>,
-    /// Counts the changes of the two fields above.
+    /// The number of changes to `phase` and `is_suspended`.
     changes: Cell<u64>,
     broker: RefCell<Weak<Broker<SimHost>>>,
 }
@@ -103,7 +106,7 @@ impl Presence {
 }
 
 impl Machine {
-    /// Takes the process off the machine; the caller ends it.
+    /// Removes the process from the machine. The caller must terminate it.
     fn take_process(&mut self) -> Option<Process> {
         let process = self.process.take()?;
         self.presence.enter(Phase::Down);
@@ -111,7 +114,7 @@ impl Machine {
     }
 }
 
-/// Runs `scenario` with machines on which nothing runs yet.
+/// Runs `scenario` on a cluster in which no node has been started yet.
 fn run<T>(seed: u64, settings: &[&str], scenario: impl AsyncFnOnce(&mut Cluster) -> T) -> T {
     sim::run_world(seed, |world| run_in(world, settings, scenario)).0
 }
@@ -126,7 +129,7 @@ async fn run_in<T>(world: SimWorld, settings: &[&str], scenario: impl AsyncFnOnc
     result
 }
 
-/// Runs a node as the binary does, and returns why it ended.
+/// Runs a node as the binary does, and returns the reason why it exited.
 async fn live(
     host: SimHost,
     config: BrokerConfig,
@@ -164,7 +167,8 @@ impl Cluster {
         &mut self.machines[node as usize - 1]
     }
 
-    /// Makes the three nodes plain brokers under a fourth, which keeps deciding while most of them are down.
+    /// Configures the three nodes as brokers only, and adds a fourth node as the controller. The controller
+    /// then stays available while most of the brokers are down.
     fn use_dedicated_controller(&mut self) {
         self.nodes.push(CONTROLLER);
         self.settings.push("controller.quorum.voters=4@n4:9093".to_owned());
@@ -180,9 +184,9 @@ impl Cluster {
         self.machine(CONTROLLER).settings.extend(controller.map(str::to_owned));
     }
 
-    /// The broker of a node that serves.
+    /// Returns the broker of a node that is serving.
     fn broker(&mut self, node: i32) -> Arc<Broker<SimHost>> {
-        self.machine(node).presence.broker.borrow().upgrade().expect("it serves")
+        self.machine(node).presence.broker.borrow().upgrade().expect("the node should be serving")
     }
 
     fn start(&mut self, node: i32) {
@@ -205,9 +209,10 @@ impl Cluster {
         ];
         set.extend(self.settings.iter().cloned());
         set.extend(self.machine(node).settings.iter().cloned());
-        set.extend(more.iter().map(|more| (*more).to_owned()));
-        let mut config =
-            config::load(&Sources { set, ..Default::default() }, Some("here")).expect("valid").config;
+        set.extend(more.iter().map(|setting| (*setting).to_owned()));
+        let mut config = config::load(&Sources { set, ..Default::default() }, Some("here"))
+            .expect("the config should be valid")
+            .config;
         config.cluster_id = Some("kLaMmPeErKaFkA0000000A".to_owned());
         config
     }
@@ -217,15 +222,17 @@ impl Cluster {
             return;
         }
         let config = self.config(node, more);
-        let (disk, presence) = (self.machine(node).disk.clone(), self.machine(node).presence.clone());
+        let disk = self.machine(node).disk.clone();
+        let presence = self.machine(node).presence.clone();
         let host = self.world.start(&name(node), disk);
-        let (progress, sigterm) = (Progress::default(), Arc::<Notify>::default());
+        let progress = Progress::default();
+        let sigterm = Arc::<Notify>::default();
         presence.enter(Phase::Starting);
         let life = Box::pin(live(host.clone(), config, progress.clone(), sigterm.clone(), presence));
         self.machine(node).process = Some(Process { host, life, progress, sigterm });
     }
 
-    /// What `work` gives, while the nodes live.
+    /// Runs `work` to completion while polling the nodes, and returns its output.
     async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|cx| {
@@ -244,11 +251,13 @@ impl Cluster {
         .await
     }
 
+    /// Lets the cluster run for `ms` milliseconds of simulated time.
     async fn pass(&mut self, ms: u64) {
         self.during(self.client.sleep_until(self.client.mono().plus_ms(ms))).await;
     }
 
-    /// Waits until `holds`; tells how many milliseconds that took.
+    /// Waits until `condition` holds, and returns the time that this took in milliseconds. Panics after
+    /// [`RECOVERY_MS_MAX`].
     async fn until(&mut self, what: &str, mut holds: impl AsyncFnMut(&mut Self) -> bool) -> u64 {
         let began = self.client.mono();
         while !holds(self).await {
@@ -256,18 +265,21 @@ impl Cluster {
                 for node in self.nodes.clone() {
                     println!("{node}: {:?}, {:?}", self.look(node).await, self.quorum(node).await);
                     let Machine { process, last_words, .. } = self.machine(node);
-                    println!("   {:?}; before: {last_words}", process.as_ref().map(|it| it.progress.text()));
+                    println!(
+                        "   {:?}; last exit reason: {last_words}",
+                        process.as_ref().map(|it| it.progress.text())
+                    );
                 }
-                panic!("never {what}");
+                panic!("timed out waiting until {what}");
             }
             self.pass(50).await;
         }
         self.client.mono().since_ms(began)
     }
 
-    /// Why a process ends, once it does.
+    /// Waits for a node's process to exit, and returns the reason.
     async fn last_words(&mut self, node: i32) -> String {
-        self.until("ends", async |cluster| cluster.machine(node).process.is_none()).await;
+        self.until("the process exits", async |cluster| cluster.machine(node).process.is_none()).await;
         self.machine(node).last_words.clone()
     }
 
@@ -300,19 +312,19 @@ impl Cluster {
         }
     }
 
-    /// Cuts the links between two machines in both directions.
+    /// Disconnects two machines from each other in both directions.
     fn separate(&self, node: i32, other: i32) {
         self.world.cut(&name(node), &name(other));
         self.world.cut(&name(other), &name(node));
     }
 
-    /// True if the node's `/syncedz` would answer 200.
+    /// Returns whether the node's `/syncedz` endpoint would return 200.
     fn is_synced(&mut self, node: i32) -> bool {
         let broker = self.machine(node).presence.broker.borrow().upgrade();
         broker.is_some_and(|broker| broker.not_synced_because().is_none())
     }
 
-    /// Ends all faults but those that ended a process.
+    /// Ends all faults, but does not restart processes that have died.
     fn heal(&mut self) {
         for node in self.nodes.clone() {
             let others = self.nodes.iter().filter(|to| **to != node);

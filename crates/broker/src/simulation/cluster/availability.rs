@@ -1,4 +1,5 @@
-//! The cluster keeps serving while a node is full, stale or away, and says when it is safe to stop the next one.
+//! Tests that the cluster keeps serving while a node is out of disk space, stale or down, and that it reports
+//! when it is safe to stop the next node.
 
 use klamm_protocol::error_code::ErrorCode;
 
@@ -18,7 +19,7 @@ fn a_node_with_a_full_disk_leaves_the_isr_and_rejoins_when_it_has_space() {
             let disk = cluster.machine(full).disk.clone();
             disk.set_capacity_bytes_of("/data".as_ref(), Some(0));
             let ms = cluster
-                .until("acknowledged", async |cluster| {
+                .until("a record is acknowledged", async |cluster| {
                     let leader = cluster.look(3).await.unwrap().1.leader_id;
                     cluster.send(leader, topic, &"a".repeat(100_000)).await == DONE
                 })
@@ -28,7 +29,7 @@ fn a_node_with_a_full_disk_leaves_the_isr_and_rejoins_when_it_has_space() {
             assert!(!cluster.look(3).await.unwrap().1.isr_nodes.contains(&full));
             assert!(!cluster.is_synced(full));
             disk.set_capacity_bytes_of("/data".as_ref(), None);
-            cluster.until("rejoins", async |cluster| cluster.is_synced(full)).await;
+            cluster.until("the node rejoins the ISR", async |cluster| cluster.is_synced(full)).await;
         });
     }
 }
@@ -38,28 +39,29 @@ fn a_node_is_synced_only_once_it_is_back_in_all_its_isrs() {
     run(1, &[STATIC, "replica.fetch.max.bytes=1"], async |cluster| {
         let topic = cluster.begin(&NODES).await;
         cluster.kill(3);
-        cluster.until("shrinks", async |cluster| cluster.send(1, topic, "a").await == DONE).await;
+        cluster.until("the ISR shrinks", async |cluster| cluster.send(1, topic, "a").await == DONE).await;
         for _ in 0..100 {
             assert_eq!(cluster.send(1, topic, "a").await, DONE);
         }
         cluster.world.set_delay_ms(&name(1), &name(3), 100);
         cluster.start(3);
-        cluster.until("serves", async |cluster| cluster.machine(3).presence.is_serving()).await;
+        cluster.until("node 3 is serving", async |cluster| cluster.machine(3).presence.is_serving()).await;
         assert_eq!(cluster.broker(3).not_ready_because(), None);
         assert_eq!(
             cluster.broker(3).not_synced_because().unwrap(),
             "out of sync in 1 of its partitions, such as t-0"
         );
-        cluster.until("is synced", async |cluster| cluster.is_synced(3)).await;
+        cluster.until("node 3 is synced", async |cluster| cluster.is_synced(3)).await;
         assert_eq!(cluster.look(3).await.unwrap().1.isr_nodes.len(), 3);
     });
 }
 
 #[test]
-fn a_leader_that_wakes_after_its_session_delivers_no_queue_records() {
+fn leader_that_resumes_after_its_session_expired_delivers_no_share_records() {
     run(1, &[STATIC], async |cluster| {
         let (topic, _) = cluster.begin_queue(&NODES).await;
-        let (host, caller) = (cluster.client.clone(), Caller::plain("member".to_owned()));
+        let host = cluster.client.clone();
+        let caller = Caller::plain("member".to_owned());
         let mut stale = Session { member: "stale".to_owned(), topic, epoch: 0 };
         let peer = Peer::connect(&host, &name(1), 9092, &caller).await.unwrap();
         let (peer, _) = cluster.during(peer.ask(&stale.fetch(1, 0), 2)).await.unwrap();
@@ -76,9 +78,10 @@ fn a_leader_that_wakes_after_its_session_delivers_no_queue_records() {
     });
 }
 
-/// A new member acquires the record at offset 1 from `leader`, and acknowledges it as `kind`.
+/// Acquires the record at offset 1 from `leader` as a new member, and acknowledges it with the type `kind`.
 async fn accept_or_reject(cluster: &mut Cluster, leader: i32, topic: klamm_protocol::ids::Uuid, kind: i8) {
-    let (host, caller) = (cluster.client.clone(), Caller::plain("member".to_owned()));
+    let host = cluster.client.clone();
+    let caller = Caller::plain("member".to_owned());
     let mut session = Session { member: "member".to_owned(), topic, epoch: 0 };
     let peer = Peer::connect(&host, &name(leader), 9092, &caller).await.unwrap();
     let (peer, fetched) = cluster.during(peer.ask(&session.fetch(1, 5_000), 2)).await.unwrap();
@@ -88,7 +91,7 @@ async fn accept_or_reject(cluster: &mut Cluster, leader: i32, topic: klamm_proto
 }
 
 #[test]
-fn a_dead_letter_topic_that_the_broker_creates_has_three_replicas() {
+fn auto_created_dead_letter_topic_has_three_replicas() {
     run(1, &[STATIC, "errors.deadletterqueue.auto.create.topics.enable=true"], async |cluster| {
         let (topic, _) = cluster.begin_queue(&NODES).await;
         cluster.ask(1, &setting(OF_GROUP, "g", "errors.deadletterqueue.topic.name", "dlq.new")).await;

@@ -1,4 +1,5 @@
-//! No configuration and no loss of disks makes two clusters under one id, and a lost quorum can be rebuilt.
+//! Tests that no configuration and no loss of disks creates two clusters with the same id, and that a lost
+//! quorum can be rebuilt.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use super::client::creation;
 use super::{Cluster, DYNAMIC, NODES, Phase, STATIC, name, run};
 use crate::node::boot::{QuorumRecovery, RecoveryError};
 
-/// The segments and snapshots of the metadata log and of the topic.
+/// Returns the contents of the segments and snapshots of the metadata log and of the test topic.
 fn logs_on(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = ["/data/__cluster_metadata-0", "/data/t-0"]
         .map(Path::new)
@@ -34,7 +35,8 @@ impl Cluster {
     }
 
     async fn recover_quorum(&mut self, node: i32) -> Result<(), RecoveryError> {
-        let (config, disk) = (self.config(node, &[]), self.machine(node).disk.clone());
+        let config = self.config(node, &[]);
+        let disk = self.machine(node).disk.clone();
         let host = self.world.start(&name(node), disk);
         let result =
             self.during(QuorumRecovery::plan_on(&host, &config, None)).await.and_then(QuorumRecovery::apply);
@@ -53,7 +55,7 @@ fn a_node_whose_only_bootstrap_server_is_another_node_does_not_start() {
 }
 
 #[test]
-fn a_cluster_starts_although_its_names_resolve_late() {
+fn cluster_starts_when_host_names_resolve_late() {
     run(1, &["controller.quorum.bootstrap.servers=c1:9093,c2:9093,c3:9093"], async |cluster| {
         cluster.start_all();
         cluster.pass(5_000).await;
@@ -63,7 +65,7 @@ fn a_cluster_starts_although_its_names_resolve_late() {
 }
 
 #[test]
-fn two_empty_disks_do_not_start_the_cluster_anew() {
+fn two_empty_disks_do_not_bootstrap_a_new_cluster() {
     for layout in [STATIC, DYNAMIC] {
         run(1, &[layout], async |cluster| {
             cluster.begin_with_a_record().await;
@@ -77,17 +79,17 @@ fn two_empty_disks_do_not_start_the_cluster_anew() {
             cluster.start(3);
             cluster.pass(30_000).await;
             assert!(NODES.iter().all(|node| cluster.machine(*node).presence.phase.get() != Phase::Serving));
-            assert!(logs_on(&cluster.machine(3).disk) == before, "the last copy was changed");
+            assert!(logs_on(&cluster.machine(3).disk) == before, "the only remaining copy was modified");
         });
     }
 }
 
 #[test]
-fn a_disk_from_an_earlier_cluster_of_the_same_id_is_refused_and_left_alone() {
+fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() {
     for layout in [STATIC, DYNAMIC] {
         run(1, &[layout], async |cluster| {
             cluster.begin_with_a_record().await;
-            // A higher epoch than the new cluster's would win its elections.
+            // Raise the epoch above the new cluster's, so that the old disk could win its elections.
             for _ in 0..3 {
                 cluster.stop_all().await;
                 cluster.calm().await;
@@ -102,26 +104,29 @@ fn a_disk_from_an_earlier_cluster_of_the_same_id_is_refused_and_left_alone() {
             cluster.start(3);
             let said = cluster.last_words(3).await;
             assert!(said.contains("the cluster was created again under the same id"), "{said}");
-            assert!(logs_on(&old_disk) == before, "the old cluster's files were changed");
+            assert!(logs_on(&old_disk) == before, "the old cluster's files were modified");
             let created = cluster.ask(1, &creation("later", &[1, 2])).await.unwrap();
-            assert_eq!(created.topics[0].error_code, 0, "the new cluster is undisturbed");
+            assert_eq!(created.topics[0].error_code, 0, "the new cluster should be unaffected");
         });
     }
 }
 
 #[test]
-fn disks_that_are_restored_on_other_machines_serve_again() {
+fn disks_restored_on_other_machines_serve_again() {
     run(1, &[DYNAMIC], async |cluster| {
         cluster.begin_with_a_record().await;
         cluster.stop_all().await;
         let disks = NODES.map(|node| cluster.machine(node).disk.clone());
         for (node, disk) in NODES.into_iter().zip(disks) {
             let machine = cluster.machine(1 + node % 3);
-            (machine.disk, machine.settings) = (disk, vec![format!("node.id={node}")]);
+            machine.disk = disk;
+            machine.settings = vec![format!("node.id={node}")];
         }
         cluster.calm().await;
         cluster
-            .until("is synced", async |cluster| NODES.into_iter().all(|node| cluster.is_synced(node)))
+            .until("all nodes are synced", async |cluster| {
+                NODES.into_iter().all(|node| cluster.is_synced(node))
+            })
             .await;
         let (topic, partition) = cluster.look(1).await.unwrap();
         assert_eq!(cluster.send(1 + partition.leader_id % 3, topic, "more").await, Some(ErrorCode::None));
@@ -146,7 +151,7 @@ fn the_quorum_is_rebuilt_from_any_one_survivor() {
 }
 
 #[test]
-fn a_quorum_that_has_a_leader_is_not_recovered() {
+fn quorum_recovery_is_rejected_while_the_quorum_has_a_leader() {
     run(1, &[DYNAMIC], async |cluster| {
         cluster.begin_with_a_record().await;
         cluster.kill(3);
@@ -156,7 +161,7 @@ fn a_quorum_that_has_a_leader_is_not_recovered() {
 }
 
 #[test]
-fn a_node_with_newer_metadata_than_a_recovery_does_not_join_until_it_is_recovered_from() {
+fn node_with_newer_metadata_than_the_recovered_quorum_joins_only_after_recovery_from_its_copy() {
     run(1, &[DYNAMIC], async |cluster| {
         cluster.begin_with_a_record().await;
         cluster.kill(3);
@@ -172,7 +177,7 @@ fn a_node_with_newer_metadata_than_a_recovery_does_not_join_until_it_is_recovere
         cluster.start(2);
         let said = cluster.last_words(2).await;
         assert!(said.contains("was rebuilt from a copy that ended at offset"), "{said}");
-        assert!(logs_on(&cluster.machine(2).disk) == before, "the newer copy was changed");
+        assert!(logs_on(&cluster.machine(2).disk) == before, "the newer copy was modified");
         cluster.lose_disk(3);
         cluster.recover_quorum(2).await.unwrap();
         cluster.calm().await;
@@ -181,7 +186,7 @@ fn a_node_with_newer_metadata_than_a_recovery_does_not_join_until_it_is_recovere
 }
 
 #[test]
-fn nodes_that_have_kept_their_disks_follow_a_rebuilt_quorum() {
+fn nodes_that_kept_their_disks_follow_a_rebuilt_quorum() {
     run(1, &[DYNAMIC], async |cluster| {
         cluster.begin_with_a_record().await;
         cluster.pass(1_000).await;
@@ -198,7 +203,7 @@ fn nodes_that_have_kept_their_disks_follow_a_rebuilt_quorum() {
 }
 
 #[test]
-fn a_recovered_controller_does_not_start_beside_its_old_quorum() {
+fn recovered_controller_does_not_start_while_its_old_quorum_is_running() {
     run(1, &[DYNAMIC], async |cluster| {
         cluster.begin_with_a_record().await;
         cluster.stop_all().await;

@@ -1,4 +1,4 @@
-//! What clients ask a simulated cluster, about a topic of one partition.
+//! Client requests to a simulated cluster. Most of them are for a test topic with one partition.
 
 use klamm_host::sim::SimHost;
 use klamm_protocol::error_code::ErrorCode;
@@ -20,10 +20,10 @@ use crate::security::Caller;
 use crate::simulation::{batch, fetch_request, produce_request, values};
 
 pub(super) const TOPIC: &str = "t";
-/// So long a client waits for an answer.
+/// How long a client waits for a response.
 pub(super) const ANSWER_MS_MAX: u64 = 5_000;
 
-/// The answer of a node; `None` if it has none in time.
+/// Sends `request` to `node` and returns the response, or `None` if the request fails or times out.
 pub(super) async fn ask<R: Request>(client: &SimHost, node: i32, request: &R) -> Option<R::Response> {
     let asking = async {
         Peer::connect(client, &name(node), 9092, &Caller::plain("client".to_owned()))
@@ -34,7 +34,7 @@ pub(super) async fn ask<R: Request>(client: &SimHost, node: i32, request: &R) ->
     within(client, ANSWER_MS_MAX, asking).await.ok().map(|(_, answer)| answer)
 }
 
-/// The topic's id and its partition, as `node` knows them.
+/// Returns the test topic's id and its partition from the metadata of `node`.
 pub(super) async fn look(client: &SimHost, node: i32) -> Option<(Uuid, MetadataResponsePartition)> {
     let topics = Some(vec![MetadataRequestTopic { name: Some(TOPIC.into()), ..Default::default() }]);
     let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
@@ -42,7 +42,7 @@ pub(super) async fn look(client: &SimHost, node: i32) -> Option<(Uuid, MetadataR
     Some((topic.topic_id, topic.partitions.pop()?))
 }
 
-/// Sends one record with acks=all.
+/// Produces one record with `acks=all`.
 pub(super) async fn send(
     client: &SimHost,
     node: i32,
@@ -50,7 +50,8 @@ pub(super) async fn send(
     value: &str,
 ) -> Option<PartitionProduceResponse> {
     let mut request = produce_request(TOPIC, 0, batch(&[value]));
-    (request.topic_data[0].topic_id, request.timeout_ms) = (topic_id, 1_000);
+    request.topic_data[0].topic_id = topic_id;
+    request.timeout_ms = 1_000;
     ask(client, node, &request).await?.responses.pop()?.partition_responses.pop()
 }
 
@@ -84,13 +85,13 @@ impl Cluster {
         self.during(look(&self.client.clone(), node)).await
     }
 
-    /// What `node` answers to a record.
+    /// Produces one record to `node`, and returns the error code of the response.
     pub(super) async fn send(&mut self, node: i32, topic_id: Uuid, value: &str) -> Option<ErrorCode> {
         let answer = self.during(send(&self.client.clone(), node, topic_id, value)).await?;
         Some(ErrorCode::of(answer.error_code))
     }
 
-    /// The quorum, as its leader tells through `node`.
+    /// Describes the quorum through `node`, which forwards the request to the quorum's leader.
     pub(super) async fn quorum(&mut self, node: i32) -> Option<ResponsePartitionData> {
         let topic = RequestTopicData {
             topic_name: "__cluster_metadata".into(),
@@ -99,23 +100,27 @@ impl Cluster {
         self.ask(node, &DescribeQuorumRequest { topics: vec![topic] }).await?.topics.pop()?.partitions.pop()
     }
 
-    /// Starts these nodes, and creates the topic on them; the first leads it.
+    /// Starts the nodes in `replicas` and creates the test topic on them. The first node is the leader.
     pub(super) async fn begin(&mut self, replicas: &[i32]) -> Uuid {
         replicas.iter().for_each(|node| self.start(*node));
         let running = NODES.into_iter().filter(|node| self.machine(*node).process.is_some()).count();
-        self.until("serves", async |cluster| {
+        self.until("all running brokers are in the metadata", async |cluster| {
             let answer = cluster.ask(replicas[0], &MetadataRequest::default()).await;
             answer.is_some_and(|answer| answer.brokers.len() == running)
         })
         .await;
-        let created =
-            self.ask(replicas[0], &creation(TOPIC, replicas)).await.expect("answered").topics.remove(0);
+        let created = self
+            .ask(replicas[0], &creation(TOPIC, replicas))
+            .await
+            .expect("CreateTopics should get a response")
+            .topics
+            .remove(0);
         assert_eq!(created.error_code, 0);
         self.pass(1_000).await;
         created.topic_id
     }
 
-    /// True if these nodes vote, each with all of the metadata.
+    /// Returns whether exactly these nodes are the voters and each has replicated all of the metadata.
     pub(super) async fn has_voters(&mut self, nodes: &[i32]) -> bool {
         self.quorum(nodes[0]).await.is_some_and(|quorum| {
             let voters = quorum.current_voters.iter().map(|voter| (voter.replica_id, voter.log_end_offset));
@@ -123,10 +128,10 @@ impl Cluster {
         })
     }
 
-    /// Ends all faults, and waits until all three vote and are in sync.
+    /// Ends all faults, starts all nodes, and waits until all three are voters and in the ISR.
     pub(super) async fn calm(&mut self) {
         self.heal();
-        self.until("calm", async |cluster| {
+        self.until("the cluster is healthy", async |cluster| {
             cluster.start_all();
             for node in NODES {
                 if cluster.look(node).await.is_none_or(|(_, partition)| partition.isr_nodes.len() < 3) {
@@ -138,10 +143,10 @@ impl Cluster {
         .await;
     }
 
-    /// The topic's first `count` records at least, from whom `node` takes for its leader.
+    /// Reads at least `count` records from the start of the test topic, using the leader that `node` reports.
     pub(super) async fn read(&mut self, node: i32, count: usize) -> Vec<String> {
         let mut found = Vec::new();
-        self.until("has all records", async |cluster| {
+        self.until("all records have been read", async |cluster| {
             if let Some((id, partition)) = cluster.look(node).await
                 && let Some(answer) = cluster.ask(partition.leader_id, &fetch(id, found.len())).await
             {

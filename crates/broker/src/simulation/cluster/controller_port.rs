@@ -1,4 +1,5 @@
-//! A client that reaches a controller's listener cannot keep its memory or its connection slots.
+//! Tests that a client on a controller's listener cannot hold on to the controller's memory or connection
+//! slots.
 
 use bytes::BytesMut;
 use klamm_host::sim::SimTransport;
@@ -15,7 +16,7 @@ fn is_open(transport: &mut SimTransport) -> bool {
 
 async fn connect(cluster: &mut Cluster) -> SimTransport {
     let client = cluster.client.clone();
-    cluster.during(client.connect(&name(1), 9093)).await.expect("it listens")
+    cluster.during(client.connect(&name(1), 9093)).await.expect("the controller should be listening")
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn unfinished_requests_are_bounded_in_bytes_and_in_time() {
 }
 
 #[test]
-fn a_node_gets_in_when_another_address_holds_all_connection_slots() {
+fn node_can_connect_when_another_address_holds_all_connection_slots() {
     run(1, &[STATIC], async |cluster| {
         cluster.begin(&NODES).await;
         [2, 3].into_iter().for_each(|node| cluster.kill(node));
@@ -60,7 +61,7 @@ fn a_node_gets_in_when_another_address_holds_all_connection_slots() {
         cluster.pass(100).await;
         assert!((9_990..=10_000).contains(&idle.iter_mut().map(is_open).filter(|is_open| *is_open).count()));
         cluster.start(2);
-        let took_ms = cluster.until("a quorum", async |cluster| cluster.is_synced(2)).await;
+        let took_ms = cluster.until("the quorum is restored", async |cluster| cluster.is_synced(2)).await;
         assert!(took_ms < 60_000, "{took_ms}");
     });
 }

@@ -1,10 +1,13 @@
-//! Random histories of a cluster under load and faults, checked against what its clients were promised.
+//! Random simulation runs of a cluster under load and faults, checked against the guarantees given to its
+//! clients.
 //!
-//! A seed chooses a [`Plan`]: the cluster's shape, its clients and the faults that may occur. The clients check every
-//! response as it arrives. At the end each replica becomes the leader in turn and must serve everything.
+//! A seed determines a [`Plan`]: the cluster's topology, its clients and the faults that may occur. The
+//! clients check every response as it arrives. At the end, each replica becomes the leader in turn and must
+//! serve all of the data.
 //!
-//! `KLAMM_CLUSTER_SEEDS` sets the number of histories, or `KLAMM_CLUSTER_MINUTES` the wall time to fill with them.
-//! `KLAMM_CLUSTER_SEED` is the first seed. A run of a single history prints the nodes' logs.
+//! `KLAMM_CLUSTER_SEEDS` sets the number of runs. Alternatively, `KLAMM_CLUSTER_MINUTES` sets how long to
+//! keep starting runs, in wall-clock time. `KLAMM_CLUSTER_SEED` is the first seed. If there is only one run,
+//! the nodes' logs are printed.
 
 mod clients;
 mod faults;
@@ -32,7 +35,7 @@ use super::{Cluster, run_in};
 
 const SEEDS_BY_DEFAULT: u64 = 6;
 
-/// The size of one history or of several.
+/// The amount of work done in one or more simulation runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Totals {
     histories: u64,
@@ -70,7 +73,8 @@ async fn history(cluster: &mut Cluster, plan: &Plan) -> Totals {
     Totals { histories: 1, simulated_ms: clients.host.mono().0, ..clients.ledger.borrow().totals() }
 }
 
-/// The number of panics on this thread. The runtime would hide those of a node's tasks.
+/// Returns the number of panics on this thread. Without this count, the runtime would hide panics in a node's
+/// tasks.
 fn panics_so_far() -> u64 {
     thread_local!(static PANICS: Cell<u64> = const { Cell::new(0) });
     static HOOK: Once = Once::new();
@@ -86,17 +90,17 @@ fn panics_so_far() -> u64 {
 
 fn run_seed(seed: u64) -> Totals {
     let plan = Plan::of(seed);
-    tracing::warn!(?plan, "the history begins");
+    tracing::warn!(?plan, "starting a simulation run");
     let panics_before = panics_so_far();
     let scenario = |world| run_in(world, &[], async |cluster| Box::pin(history(cluster, &plan)).await);
     let (totals, _) = sim::run_world(seed, scenario);
-    assert_eq!(panics_so_far(), panics_before, "a task of a node panicked");
+    assert_eq!(panics_so_far(), panics_before, "a task on one of the nodes panicked");
     totals
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "the real clock only decides how many seeds run")]
-fn a_cluster_keeps_its_promises_through_random_faults() {
+#[expect(clippy::disallowed_methods, reason = "the real clock only determines how many seeds are run")]
+fn cluster_keeps_its_guarantees_under_random_faults() {
     let asked = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = asked("KLAMM_CLUSTER_SEED").unwrap_or(0);
     let deadline =
@@ -105,8 +109,9 @@ fn a_cluster_keeps_its_promises_through_random_faults() {
     if count == Some(1) {
         tracing_subscriber::fmt().without_time().with_ansi(false).with_test_writer().init();
     }
-    let (next, totals, failed) =
-        (AtomicU64::new(first), Mutex::new(Totals::default()), Mutex::new(Vec::new()));
+    let next = AtomicU64::new(first);
+    let totals = Mutex::new(Totals::default());
+    let failed = Mutex::new(Vec::new());
     let work = || {
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -126,9 +131,10 @@ fn a_cluster_keeps_its_promises_through_random_faults() {
             scope.spawn(work);
         }
     });
-    let (totals, failed) = (totals.into_inner().unwrap(), failed.into_inner().unwrap());
+    let totals = totals.into_inner().unwrap();
+    let failed = failed.into_inner().unwrap();
     println!(
-        "{} histories from seed {first} passed: {:.1} simulated hours, {} records, {} transactions, {} offset commits",
+        "{} runs from seed {first} passed: {:.1} simulated hours, {} records, {} transactions, {} offset commits",
         totals.histories,
         totals.simulated_ms as f64 / 3.6e6,
         totals.records,
@@ -136,10 +142,10 @@ fn a_cluster_keeps_its_promises_through_random_faults() {
         totals.offset_commits
     );
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    assert!(totals.records > 100, "{} records are no load", totals.records);
+    assert!(totals.records > 100, "only {} records were produced, which is too little load", totals.records);
 }
 
 #[test]
-fn a_seed_always_gives_the_same_history() {
+fn same_seed_gives_the_same_run() {
     assert_eq!(run_seed(1), run_seed(1));
 }

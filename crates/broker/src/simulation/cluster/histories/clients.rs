@@ -1,4 +1,4 @@
-//! How the clients of a history find leaders and coordinators and send requests to them.
+//! Finds leaders and coordinators for the clients of a simulation run, and sends requests to them.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -18,13 +18,14 @@ use crate::simulation::share::{finding, message};
 
 /// How long a client waits for a node that is down, paused or restarting.
 const PATIENCE_MS: u64 = 2_000;
-/// A node that runs undisturbed must answer within this time. No request of a client asks it to wait half as long.
+/// A node that is running without interruption must respond within this time. The wait time in every client
+/// request is less than half of it.
 const HANG_MS: u64 = 16_000;
 
 pub(super) const GROUP_COORDINATOR: i8 = 0;
 pub(super) const TRANSACTION_COORDINATOR: i8 = 1;
 
-/// A partition, as one node describes it.
+/// The state of a partition according to one node's metadata.
 #[derive(Clone, Debug)]
 pub(super) struct PartitionState {
     pub(super) topic: String,
@@ -43,7 +44,7 @@ impl PartitionState {
 
 struct IdleConnection {
     node: i32,
-    /// The node's [`Presence::changes`] when the connection was last used.
+    /// The value of the node's [`ProcessStatus::changes`] when the connection was last used.
     changes: u64,
     peer: Peer<SimTransport>,
 }
@@ -88,10 +89,12 @@ impl Clients {
         Some(idle.swap_remove(position).peer)
     }
 
-    /// The response of `node`, or `None` if the node is out of service. Panics if a node in service does not answer.
+    /// Sends `request` to `node` and returns the response, or `None` if the node is out of service. Panics if
+    /// a node that is in service does not respond.
     pub(super) async fn ask<R: Request>(&self, node: i32, request: &R, version: i16) -> Option<R::Response> {
         let presence = self.presence(node);
-        let (began, changes) = (self.host.mono(), presence.changes.get());
+        let began = self.host.mono();
+        let changes = presence.changes.get();
         let mut asking = pin!(async {
             let peer = match self.take_connection(node) {
                 Some(peer) => peer,
@@ -114,16 +117,19 @@ impl Clients {
                 return None;
             }
             let waited_ms = self.host.mono().since_ms(began);
-            assert!(waited_ms < HANG_MS, "node {node} has not answered {:?} since {began:?}", R::API_KEY);
+            assert!(waited_ms < HANG_MS, "node {node} has not responded to {:?} since {began:?}", R::API_KEY);
         }
     }
 
-    /// All partitions, as `node` describes them.
+    /// Returns all partitions according to the metadata of `node`.
     pub(super) async fn partitions(&self, node: i32) -> Option<Vec<PartitionState>> {
         let metadata = self.ask(node, &message!(metadata::MetadataRequest { topics = None }), 12).await?;
         let is_listed = metadata.brokers.iter().any(|broker| broker.node_id == node);
         let is_starting = self.presence(node).phase.get() == Phase::Starting;
-        assert!(is_listed || !is_starting, "node {node} answers clients before it has joined the cluster");
+        assert!(
+            is_listed || !is_starting,
+            "node {node} responds to clients before it has joined the cluster"
+        );
         let states = metadata.topics.into_iter().flat_map(|topic| {
             let name = topic.name.unwrap().to_string();
             topic.partitions.into_iter().map(move |partition| PartitionState {
@@ -138,7 +144,8 @@ impl Clients {
         Some(states.collect())
     }
 
-    /// A partition that has a leader, according to a random node. That node may be out of date.
+    /// Looks up a partition on a random node, and returns it if it has a leader. The node's metadata may be
+    /// stale.
     pub(super) async fn locate(&self, topic: &str, index: i32) -> Option<PartitionState> {
         let partitions = self.partitions(self.pick(&NODES)).await?;
         partitions.into_iter().find(|it| it.topic == topic && it.index == index && it.leader >= 0)
@@ -149,17 +156,19 @@ impl Clients {
         (found.error_code == 0).then_some(found.node_id)
     }
 
-    /// Fetches with `read_committed` from the leader of exactly this epoch. Returns `None` on any error.
+    /// Fetches with `read_committed` from the leader of exactly the partition's leader epoch. Returns `None`
+    /// on any error.
     pub(super) async fn fetch(&self, partition: &PartitionState, offset: i64) -> Option<PartitionData> {
         let mut request = fetch_request(&partition.topic, partition.index, offset, 0);
         request.isolation_level = 1;
         let wanted = &mut request.topics[0].partitions[0];
-        (wanted.current_leader_epoch, wanted.partition_max_bytes) = (partition.leader_epoch, 4_000);
+        wanted.current_leader_epoch = partition.leader_epoch;
+        wanted.partition_max_bytes = 4_000;
         let fetched = self.ask(partition.leader, &request, 12).await?.responses.pop()?.partitions.pop()?;
         (fetched.error_code == 0).then_some(fetched)
     }
 
-    /// The log's start offset and its high watermark.
+    /// Returns the log start offset and the high watermark.
     pub(super) async fn offsets(&self, partition: &PartitionState) -> Option<(i64, i64)> {
         let list = async |timestamp| {
             let request = message!(list_offsets::ListOffsetsRequest {
@@ -175,7 +184,7 @@ impl Clients {
         Some((list(-2).await?, list(-1).await?))
     }
 
-    /// The offset that `group` has committed for partition 0 of `topic`, or -1.
+    /// Returns the offset that `group` has committed for partition 0 of `topic`, or -1 if there is none.
     pub(super) async fn committed_offset(&self, group: &str, topic: &'static str) -> Option<i64> {
         let request = message!(offset_fetch::OffsetFetchRequest {
             group_id = group.to_owned().into(), require_stable = true, topics = Some(vec![

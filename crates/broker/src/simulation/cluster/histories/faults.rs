@@ -1,4 +1,5 @@
-//! Single faults and administrative actions. They overlap freely, and none of them may cost a committed record.
+//! Individual faults and administrative actions. They may overlap in any way, and none of them may cause the
+//! loss of a committed record.
 
 use klamm_log::disk;
 
@@ -48,7 +49,7 @@ impl Fault {
 }
 
 impl Operator<'_> {
-    /// Mixes the plan's faults and incidents with repairs, and leaves the cluster healthy.
+    /// Injects the plan's faults and incidents, mixed with repairs. The cluster is healthy when this returns.
     pub(super) async fn cause_faults(&mut self) {
         for _ in 0..STEPS {
             let ms_max = self.clients.pick(&[100, 4_000, 4_000, 15_000]);
@@ -94,7 +95,8 @@ impl Operator<'_> {
             }
             Fault::FailedFlush => {}
             Fault::ClockJump => {
-                // Larger jumps would expire producer ids, and a retried batch would rightly be written twice.
+                // A larger jump would expire producer ids, so a retried batch would legitimately be written
+                // twice.
                 let ahead_ms = (self.clients.below(13) as i64 - 6) * 3_600_000;
                 self.cluster.machine(node).process.iter().for_each(|it| it.host.set_wall_ahead_ms(ahead_ms));
             }

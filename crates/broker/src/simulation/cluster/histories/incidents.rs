@@ -1,7 +1,8 @@
 //! Sequences of faults that independent random choices would almost never produce.
 //!
-//! Each begins with a healthy cluster, so it is known which disk may be lost without losing the last copy of a record.
-//! Victims, durations and the ways in which nodes stop are still random.
+//! Each incident starts from a healthy cluster, so the test knows which disk it can destroy without losing
+//! the last copy of a record. The affected nodes, the durations and the way in which each node stops are
+//! still random.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use super::transactions::TRANSACTIONAL_TOPIC;
 use crate::simulation::cluster::{NODES, name};
 
 const TRANSACTION_STATE: &str = "__transaction_state";
-/// Enough for a session to expire and an election to follow.
+/// Enough time for a broker session to expire and for the leader election that follows.
 const FAILOVER_MS: u64 = 20_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +57,9 @@ impl Operator<'_> {
         self.settle().await;
         let partitions = self.partitions().await;
         let of_topic = |topic: &str| partitions.iter().find(|it| it.topic == topic).cloned();
-        let plain = of_topic(PLAIN_TOPIC).expect("a healthy cluster describes its topics");
+        let plain = of_topic(PLAIN_TOPIC).expect("a healthy cluster should describe its topics");
         let any = if self.clients.one_in(2) { plain.clone() } else { self.clients.pick(&partitions) };
-        self.log(format_args!("{incident:?} begins with {partitions:?}"));
+        self.log(format_args!("starting {incident:?} with {partitions:?}"));
         match incident {
             Incident::LostDisk => self.lose_a_disk().await,
             Incident::LoneLeader => self.leave_leader_alone(&any).await,
@@ -80,7 +81,8 @@ impl Operator<'_> {
         }
     }
 
-    /// Replaces all disks of a stopped node or one of them, or takes one out of `log.dirs`.
+    /// Destroys data on a stopped node: replaces all of its disks, replaces one disk, or removes one from
+    /// `log.dirs`.
     fn take_data_from(&mut self, node: i32) {
         let lost = self.clients.below(2) as usize;
         let kind = self.clients.pick(&["all disks are replaced", "a disk is replaced", "a disk is removed"]);
@@ -113,7 +115,8 @@ impl Operator<'_> {
         }
     }
 
-    /// A leader without followers collects uncommitted records, is restarted or moved, and may then be replaced.
+    /// A leader without followers accumulates uncommitted records. It is then restarted or its log is moved
+    /// to another directory, and finally another replica may take over.
     async fn leave_leader_alone(&mut self, partition: &PartitionState) {
         let leader = partition.leader;
         self.stop_followers(partition).await;
@@ -132,9 +135,10 @@ impl Operator<'_> {
         self.pass(2_000, FAILOVER_MS).await;
     }
 
-    /// The replicas stop one by one, one of them loses data, and that one returns first.
+    /// The replicas stop one by one. One of them loses data and is the first to restart.
     async fn lose_a_disk_under_min_isr(&mut self, partition: &PartitionState) {
-        // Without eligible leader replicas only the operator knows which of several former followers is complete.
+        // Without eligible leader replicas, only the operator knows which of several former followers has all
+        // records.
         let is_survivor_known = self.plan.has_elr || self.plan.replication_factor == 2;
         if self.plan.min_isr < 2 || !self.plan.is_flushed || !is_survivor_known {
             return;
@@ -152,7 +156,8 @@ impl Operator<'_> {
         self.settle().await;
     }
 
-    /// Gives a leader to each partition whose last in-sync replica was on the lost disk, as the manual describes.
+    /// Elects a leader for each partition whose last in-sync replica was on the lost disk, following the
+    /// manual.
     async fn elect_survivors(&mut self, victim: i32) {
         self.cluster.pass(FAILOVER_MS).await;
         self.stop_cleanly(victim).await;
@@ -162,7 +167,8 @@ impl Operator<'_> {
         }
     }
 
-    /// An isolated leader keeps accepting records. When it returns it must truncate, and may crash right then.
+    /// An isolated leader keeps accepting records. When it reconnects it must truncate its log, and it may
+    /// crash at that moment.
     async fn let_leader_diverge(&mut self, partition: &PartitionState) {
         let leader = partition.leader;
         for other in self.cluster.nodes.clone().into_iter().filter(|node| *node != leader) {
@@ -186,11 +192,11 @@ impl Operator<'_> {
                 self.cluster.pass(1).await;
             }
             self.cut_power(leader);
-            // The process may have ended by itself when its disk went away.
+            // The process may already have exited when its disk lost power.
             let machine = self.cluster.machine(leader);
             machine.disk = machine.disk.after_power_cut(self.clients.below(u64::MAX)).into();
         } else {
-            // The process dies in the middle of its next append: nothing after the first few bytes reaches the file.
+            // The process dies in the middle of its next append, so only the first few bytes reach the file.
             let torn = Fault::ShortWrite(1 + self.clients.below(70) as usize);
             for fault in [torn, Fault::Write(ErrorKind::Other), Fault::SetLen(ErrorKind::Other)] {
                 disk.inject_at(&segment.to_string_lossy(), 0, fault);
@@ -201,7 +207,7 @@ impl Operator<'_> {
         }
     }
 
-    /// Returns the segment of the plain topic as soon as `node` truncates one.
+    /// Waits until `node` truncates a segment of the plain topic, and returns the segment's path.
     async fn wait_for_truncation(&mut self, node: i32) -> Option<PathBuf> {
         let is_segment = |path: &Path| {
             path.to_string_lossy().contains(PLAIN_TOPIC)
@@ -220,7 +226,8 @@ impl Operator<'_> {
         None
     }
 
-    /// A replica that has fallen behind is elected while the others are down. What it commits from then on must stay.
+    /// A lagging replica is elected while the others are down. The records that it commits from then on must
+    /// not be lost.
     async fn elect_a_laggard(&mut self, partition: &PartitionState) {
         let laggard = self.clients.pick(&partition.followers());
         self.stop(laggard).await;
@@ -244,7 +251,8 @@ impl Operator<'_> {
         self.pass(0, 5_000).await;
     }
 
-    /// All nodes die at once. One returns late, perhaps without its data, and the others must serve meanwhile.
+    /// All nodes die at once. One restarts late, possibly without its data, and the others must serve in the
+    /// meantime.
     async fn stop_everything(&mut self) {
         let nodes = self.cluster.nodes.clone();
         nodes.iter().for_each(|node| self.cut_power(*node));
@@ -256,7 +264,7 @@ impl Operator<'_> {
             self.pass(0, 3_000).await;
             self.cluster.start(node);
         }
-        self.expect("the surviving replicas lead", async |this| {
+        self.expect("the surviving replicas are the leaders", async |this| {
             let partitions = this.partitions().await;
             !partitions.is_empty() && partitions.iter().all(|it| it.leader >= 0 && it.leader != absent)
         })
@@ -267,7 +275,7 @@ impl Operator<'_> {
         }
     }
 
-    /// A node runs out of space, and the other replicas must keep accepting records.
+    /// A node runs out of disk space, and the other replicas must keep accepting records.
     async fn fill_a_node(&mut self, partition: &PartitionState) {
         let node = self.clients.pick(&partition.replicas);
         self.log(format_args!("node {node} runs out of space"));
@@ -278,9 +286,10 @@ impl Operator<'_> {
         }
     }
 
-    /// Followers that cannot reach their leader leave the ISR and must stay out of it.
+    /// Followers that cannot reach their leader leave the ISR and must not rejoin it.
     async fn cut_off_followers(&mut self, partition: &PartitionState) {
-        let (leader, mut dropped) = (partition.leader, Vec::new());
+        let leader = partition.leader;
+        let mut dropped = Vec::new();
         for follower in partition.followers() {
             self.cluster.separate(leader, follower);
         }
@@ -291,13 +300,13 @@ impl Operator<'_> {
             let Some(now) = now.filter(|now| now.leader == leader) else { return };
             assert!(
                 !now.isr.iter().any(|node| dropped.contains(node)),
-                "a follower rejoined unheard: {now:?}"
+                "a follower rejoined the ISR although it cannot reach the leader: {now:?}"
             );
             dropped = partition.followers().into_iter().filter(|node| !now.isr.contains(node)).collect();
         }
     }
 
-    /// Producers wait for followers that a reassignment then removes.
+    /// Producers are waiting for followers when a reassignment removes those followers.
     async fn shrink_to_one_replica(&mut self, partition: &PartitionState) {
         let slow = self.clients.pick(&partition.followers());
         self.cluster.world.cut(&name(partition.leader), &name(slow));
@@ -305,7 +314,7 @@ impl Operator<'_> {
         self.reassign(partition, vec![partition.leader]).await;
         self.pass(5_000, 25_000).await;
         self.settle().await;
-        self.expect("the replicas are back", async |this| {
+        self.expect("the original replicas are restored", async |this| {
             this.reassign(partition, partition.replicas.clone()).await;
             this.cluster.pass(2_000).await;
             this.look_up(&partition.topic, partition.index)
@@ -315,7 +324,8 @@ impl Operator<'_> {
         .await;
     }
 
-    /// The coordinator cannot reach a partition's leader, gives up on its markers, and sends them again later.
+    /// The transaction coordinator cannot reach a partition's leader. Its requests to write markers time out,
+    /// and it resends them later.
     async fn cut_off_coordinator(&mut self, state: &PartitionState) {
         for _ in 0..4 {
             let coordinator = self.look_up(TRANSACTION_STATE, 0).await.map_or(state.leader, |it| it.leader);
@@ -332,7 +342,8 @@ impl Operator<'_> {
         }
     }
 
-    /// The coordinator appends decisions that no follower copies, reloads them, and then loses its partition.
+    /// The transaction coordinator appends decisions that no follower replicates, reloads them after a
+    /// restart, and then loses the leadership of its partition.
     async fn depose_coordinator(&mut self, state: &PartitionState) {
         let coordinator = state.leader;
         for follower in state.followers() {
