@@ -1,10 +1,16 @@
 //! Metadata, versions 0 to 13.
 //!
-//! - 0: an empty list means all topics; from 1 on null does. 4: auto-creation can be declined.
-//! - 7: leader epochs. 8: authorized operations. 10: topic ids. 12: topics by id alone. 13: top-level error.
+//! - Version 0: an empty topic list means all topics. From version 1, null means that.
+//! - Version 4: the client can disable auto-creation.
+//! - Version 7: leader epochs.
+//! - Version 8: authorized operations.
+//! - Version 10: topic ids.
+//! - Version 12: topics can be requested by id alone.
+//! - Version 13: a top-level error code.
 //!
-//! A topic that is created on the way is answered with UNKNOWN_TOPIC_OR_PARTITION, as Kafka does: the client asks
-//! again. The answer waits until it is there, so the second one has it. One that cannot be created keeps that answer.
+//! As in Kafka, a topic that this request auto-creates is reported as `UNKNOWN_TOPIC_OR_PARTITION`, and the
+//! client retries. The response waits until the topic exists, so the retry finds it. A topic that cannot be
+//! created keeps getting that error.
 
 use std::collections::BTreeSet;
 
@@ -25,15 +31,15 @@ use crate::broker::Broker;
 use crate::kraft::topic_names::{is_internal, is_valid};
 use klamm_host::Host;
 
-/// From here on a client knows LISTENER_NOT_FOUND.
+/// The first version that supports `LISTENER_NOT_FOUND`.
 const LISTENER_VERSION_MIN: i16 = 6;
-/// Instead of a leader's id.
+/// The leader id of a partition that has no leader.
 const NO_LEADER: i32 = -1;
 
 pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest) -> MetadataResponse {
     if let Some(topics) = &mut request.topics {
         let mut seen = BTreeSet::new();
-        // A topic that has an id is looked up by that, whatever name comes with it.
+        // A topic with an id is looked up by that id, and its name is ignored.
         topics.retain(|topic| {
             let name = (topic.topic_id == Uuid::ZERO).then(|| topic.name.clone());
             seen.insert((topic.topic_id, name))
@@ -48,9 +54,9 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest
     };
     to_create.retain(|topic| !is_denied(&topic.name));
     if !to_create.is_empty() {
-        // What is over its quota is created when the client has asked often enough.
-        let (mut mutations, layers) =
-            (cx.account.mutations(true, cx.broker.host.mono()), cx.broker.layers.load_full());
+        // Topics that exceed the mutation quota are created on a later retry.
+        let mut mutations = cx.account.mutations(true, cx.broker.host.mono());
+        let layers = cx.broker.layers.load_full();
         to_create.retain(|topic| {
             is_internal(&topic.name)
                 || mutations.admit(create_topics::partition_count(topic, &image, &layers))
@@ -59,7 +65,7 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest
             mutations.settle(create_topics::auto_create(&cx.broker, to_create).await);
         }
     }
-    // By the image from before: what was created is not known yet.
+    // This uses the image from before the auto-creation, so new topics are reported as unknown.
     let mut response = answer(&cx.broker, &image, &cx.listener_name, &request, cx.version);
     let creates = request.allow_auto_topic_creation && cx.broker.config.auto_create_topics_enable;
     let absent = response.topics.iter_mut().filter(|topic| creates && topic.topic_id == Uuid::ZERO);
@@ -162,7 +168,7 @@ fn one(
     if wanted.topic_id != Uuid::ZERO {
         return match image.topic(TopicId(wanted.topic_id)) {
             Some(topic) => described(image, listener, topic, wants_operations, version),
-            // Before version 12 a name cannot be null.
+            // Before version 12, the name must not be null.
             None => failed(ErrorCode::UnknownTopicId, (version < 12).then(WireStr::default), wanted.topic_id),
         };
     }
@@ -184,7 +190,8 @@ fn failed(error: ErrorCode, name: Option<WireStr>, topic_id: Uuid) -> MetadataRe
     MetadataResponseTopic { error_code: error.code(), name, topic_id, is_internal, ..Default::default() }
 }
 
-/// The leader that a client of `listener` may go to, or why there is none (R34).
+/// Returns the leader that a client of `listener` can connect to, or the error that explains why there is
+/// none.
 fn leader(
     image: &MetadataImage,
     listener: &str,

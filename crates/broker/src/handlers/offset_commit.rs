@@ -1,15 +1,19 @@
 //! OffsetCommit, versions 2 to 10.
 //!
-//! - 2 to 4: a retention of its own. 6: leader epochs. 7: static members. 9: KIP-848. 10: topic ids.
+//! - Versions 2 to 4: a retention time in the request.
+//! - Version 6: leader epochs.
+//! - Version 7: static members.
+//! - Version 9: consumer groups (KIP-848).
+//! - Version 10: topic ids.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | UNKNOWN_TOPIC_OR_PARTITION, UNKNOWN_TOPIC_ID | no such partition; the others are committed |
-//! | OFFSET_METADATA_TOO_LARGE | longer than `offset.metadata.max.bytes` |
-//! | UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION, FENCED_INSTANCE_ID, REBALANCE_IN_PROGRESS, STALE_MEMBER_EPOCH | what the group says of the member |
-//! | GROUP_ID_NOT_FOUND | a member of a group that is not there; before version 9 ILLEGAL_GENERATION |
-//! | UNKNOWN_SERVER_ERROR | all of it, with metadata and names, is more than `max.message.bytes` of the internal topic |
-//! | NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS | not here, or not yet |
+//! | `UNKNOWN_TOPIC_OR_PARTITION`, `UNKNOWN_TOPIC_ID` | The partition does not exist. The other offsets are still committed. |
+//! | `OFFSET_METADATA_TOO_LARGE` | The metadata exceeds `offset.metadata.max.bytes`. |
+//! | `UNKNOWN_MEMBER_ID`, `ILLEGAL_GENERATION`, `FENCED_INSTANCE_ID`, `REBALANCE_IN_PROGRESS`, `STALE_MEMBER_EPOCH` | The group rejected the member. |
+//! | `GROUP_ID_NOT_FOUND` | A member committed to a group that does not exist. Before version 9, the error is `ILLEGAL_GENERATION`. |
+//! | `UNKNOWN_SERVER_ERROR` | The whole commit, including metadata and names, exceeds the internal topic's `max.message.bytes`. |
+//! | `NOT_COORDINATOR`, `COORDINATOR_LOAD_IN_PROGRESS` | The coordinator is on another broker, or is still loading. |
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -27,7 +31,7 @@ use klamm_protocol::wire::WireStr;
 use super::context::Context;
 use klamm_host::Host;
 
-/// From here on topics have their ids.
+/// The first version that identifies topics by id.
 const TOPIC_ID_VERSION_MIN: i16 = 10;
 
 pub(super) async fn handle<H: Host>(
@@ -49,7 +53,8 @@ pub(super) async fn handle<H: Host>(
     in_order(&all, answered)
 }
 
-/// Gives every topic its name and id, and takes out what is not there.
+/// Fills in the name and id of every topic, and removes unknown topics and partitions from the request.
+/// Returns the errors for those that were removed.
 fn take_unknown(
     image: &MetadataImage,
     request: &mut OffsetCommitRequest,
@@ -100,7 +105,8 @@ fn failed(topic: &OffsetCommitRequestTopic, error: ErrorCode) -> OffsetCommitRes
     }
 }
 
-/// Each topic once, as the request named it: by name or by id. A request may name millions.
+/// Merges the results so that each topic appears once, identified by name or by id as in the request. A map
+/// is used because a request may list millions of topics.
 fn in_order(
     asked: &[OffsetCommitRequestTopic],
     answered: Vec<OffsetCommitResponseTopic>,
@@ -108,7 +114,7 @@ fn in_order(
     let mut topics: Vec<OffsetCommitResponseTopic> = Vec::with_capacity(asked.len());
     let mut places = BTreeMap::<(WireStr, Uuid), usize>::new();
     for mut answer in answered {
-        // Without a name it is none that is known here.
+        // A result without a name is for an unknown topic id.
         let id = if answer.name.is_empty() { answer.topic_id } else { Uuid::ZERO };
         match places.entry((answer.name.clone(), id)) {
             Entry::Occupied(place) => topics[*place.get()].partitions.append(&mut answer.partitions),
