@@ -1,4 +1,4 @@
-//! Offsets of groups through the whole broker: committed, fetched, lost by nothing.
+//! Tests of committing and fetching group offsets through the whole broker, and of their durability.
 
 use klamm_protocol::messages::delete_topics::DeleteTopicsRequest;
 use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
@@ -25,7 +25,7 @@ pub(super) async fn find(client: &mut Client, group: &str) -> (i16, i32) {
     (found.error_code, found.node_id)
 }
 
-/// Commits without being a member.
+/// Commits an offset for `t-0` without being a group member.
 pub(super) async fn commit(client: &mut Client, group: &str, offset: i64) -> i16 {
     let partition = OffsetCommitRequestPartition {
         partition_index: 0,
@@ -44,7 +44,7 @@ pub(super) async fn commit(client: &mut Client, group: &str, offset: i64) -> i16
     client.call(&request, 8).await.topics[0].partitions[0].error_code
 }
 
-/// Of `t-0`.
+/// Builds an OffsetFetch request for `t-0`.
 pub(super) fn offset_request(group: &str, require_stable: bool) -> OffsetFetchRequest {
     let topic =
         OffsetFetchRequestTopics { name: "t".into(), partition_indexes: vec![0], ..Default::default() };
@@ -56,7 +56,7 @@ pub(super) fn offset_request(group: &str, require_stable: bool) -> OffsetFetchRe
     OffsetFetchRequest { groups: vec![asked], require_stable, ..Default::default() }
 }
 
-/// The committed offset, asked for until its coordinator has loaded.
+/// Returns the committed offset of `t-0`. Retries while the coordinator is loading.
 pub(super) async fn committed(host: &SimHost, client: &mut Client, group: &str) -> Result<i64, i16> {
     let request = offset_request(group, false);
     loop {
@@ -69,17 +69,17 @@ pub(super) async fn committed(host: &SimHost, client: &mut Client, group: &str) 
     }
 }
 
-/// Topic `t`, and group `g` with a coordinator that has loaded.
+/// Creates topic `t` and waits until the coordinator of group `g` has loaded.
 pub(super) async fn prepare(host: &SimHost, client: &mut Client) {
     client.create_topic("t", 1).await;
     assert_eq!(find(client, "g").await, (0, 1));
     assert_eq!(committed(host, client, "g").await, Ok(-1));
-    // The other partitions' coordinators load beside it.
+    // Give the coordinators of the other partitions time to load as well.
     host.sleep_until(host.mono().plus_ms(100)).await;
 }
 
 #[test]
-fn the_first_question_creates_the_topic_and_is_answered() {
+fn the_first_find_coordinator_request_creates_the_offsets_topic_and_succeeds() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
@@ -102,7 +102,7 @@ fn a_committed_offset_survives_a_power_cut_and_a_clean_stop() {
             for offset in [5, 7, 6] {
                 assert_eq!(commit(&mut client, "g", offset).await, 0);
             }
-            assert_eq!(committed(&host, &mut client, "g").await, Ok(6), "the last one counts");
+            assert_eq!(committed(&host, &mut client, "g").await, Ok(6), "the last commit should win");
             if is_clean {
                 drop(client);
                 assert!(running.stop().await);
@@ -120,7 +120,7 @@ fn a_committed_offset_survives_a_power_cut_and_a_clean_stop() {
 }
 
 #[test]
-fn an_unknown_partition_is_refused_and_the_group_of_nobody_has_no_offsets() {
+fn a_commit_for_an_unknown_partition_fails_and_an_unknown_group_has_no_offsets() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
@@ -131,7 +131,7 @@ fn an_unknown_partition_is_refused_and_the_group_of_nobody_has_no_offsets() {
 }
 
 #[test]
-fn a_deleted_topic_takes_its_offsets_with_it() {
+fn deleting_a_topic_deletes_its_committed_offsets() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
@@ -146,7 +146,7 @@ fn a_deleted_topic_takes_its_offsets_with_it() {
 }
 
 #[test]
-fn a_commit_that_the_disk_has_no_room_for_is_refused_and_later_ones_go_on() {
+fn a_commit_fails_on_a_full_disk_and_later_commits_succeed() {
     let disk = Arc::new(MemoryDisk::default());
     let small = disk.clone();
     sim::run_on(1, disk, move |host| async move {
@@ -164,9 +164,10 @@ fn a_commit_that_the_disk_has_no_room_for_is_refused_and_later_ones_go_on() {
     });
 }
 
-/// A request names a partition as often as it likes; each time costs a record with all the names.
+/// A request may repeat a partition any number of times. Each occurrence produces a record that contains the
+/// group and topic names.
 #[test]
-fn a_commit_that_is_too_large_is_refused_and_costs_no_group_its_coordinator() {
+fn an_oversized_commit_is_rejected_without_unloading_the_coordinator() {
     sim::run(1, |host| async move {
         let configs = [&few_partitions()[..], &["message.max.bytes=1000".to_owned()]].concat();
         let running = start_with(&host, &configs).await.expect("starts");
@@ -185,17 +186,18 @@ fn a_commit_that_is_too_large_is_refused_and_costs_no_group_its_coordinator() {
             let answered = client.call(&request, 8).await.topics.remove(0).partitions;
             assert_eq!(answered.len(), count as usize);
             assert!(answered.iter().all(|partition| partition.error_code == error), "{count} times");
-            // A coordinator that loads again would say so.
+            // If the coordinator were reloading, this commit would return an error.
             assert_eq!(commit(&mut client, "other", 1).await, 0);
         }
         assert_eq!(committed(&host, &mut client, "g").await, Ok(11));
     });
 }
 
-/// Topics that are not there, by the ten thousand: quick, and each answered once. All offsets of a group and its
-/// partitions' metadata are told once however often they are asked for.
+/// A commit for tens of thousands of unknown topics completes quickly and lists each topic once in the
+/// response. OffsetFetch returns each offset of a group, with its metadata, once, however often the request
+/// repeats it.
 #[test]
-fn what_is_named_again_and_again_is_told_once() {
+fn duplicates_in_offset_requests_appear_once_in_the_response() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);

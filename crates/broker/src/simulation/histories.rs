@@ -1,12 +1,16 @@
-//! Random histories of several log directories: whatever happens to topics, to disks and to the process between any two
-//! steps, what was acknowledged to a topic that lives is there, once, at its offset, and can be added to.
+//! Randomized simulation runs of a broker with several log directories. Whatever happens to topics, disks and
+//! the process between any two steps, every record acknowledged for a topic that still exists must be stored
+//! exactly once at its offset, and the partition must accept further records.
 //!
-//! Producers are idempotent and repeat what was not answered, over restarts too. Beside them topics are deleted and made
-//! again under the same names, moved, and cut; disks are slow or full, the process runs out of descriptors, is
-//! killed, or loses its power. Each life begins and, unless it is killed, ends with a look at everything ([`ledger`]).
-//! What it deliberately does not do: corruption and groups, which have simulations of their own.
+//! Producers are idempotent and retry requests that got no response, even across restarts. Concurrently,
+//! topics are deleted and recreated under the same names, partitions are moved, and records are deleted.
+//! Disks become slow or full, and the process runs out of file descriptors, is killed, or loses power. Each
+//! incarnation of the broker begins with a check of all partitions against the [`ledger`], and ends with
+//! another unless it is killed. Corruption and groups are deliberately not covered, because they have
+//! separate simulations.
 //!
-//! One seed gives one history; `KLAMM_HISTORIES=N` runs N of them, `KLAMM_HISTORY=SEED` one.
+//! Each seed determines one run. `KLAMM_HISTORIES=N` runs N seeds, and `KLAMM_HISTORY=SEED` runs a single
+//! one.
 
 mod ledger;
 
@@ -33,18 +37,18 @@ use super::*;
 const SEEDS: u64 = 6;
 const LIVES: u64 = 5;
 const NAMES: [&str; 2] = ["x", "y"];
-/// The metadata log lies in another directory: without it the broker ends.
+/// The metadata log is in a separate directory, because the broker exits if that directory fails.
 const DIRS: [&str; 3] = ["/a", "/b", "/c"];
 const PRODUCERS: usize = 3;
 const OPERATORS: usize = 4;
 const LIFE_MS_MIN: u64 = 50;
 const LIFE_MS_MAX: u64 = 1_500;
-/// Once the weather is fair again everything must be served within this.
+/// Once the faults have stopped, every partition must accept writes within this time.
 const PATIENCE_MS: u64 = 20_000;
 const EARLIEST: i64 = -2;
 const NONE: i16 = 0;
 
-/// What one life's tasks share.
+/// The state shared by the tasks of one broker incarnation, from its startup to its shutdown or crash.
 #[derive(Clone)]
 struct Life {
     host: SimHost,
@@ -54,7 +58,7 @@ struct Life {
     tasks: Arc<Tasks>,
 }
 
-/// What outlives the process.
+/// The state of a simulation run that is kept across broker restarts.
 struct History {
     seed: u64,
     draw: Mutex<Draw>,
@@ -64,14 +68,14 @@ struct History {
 #[derive(Default)]
 struct Tasks {
     shall_end: AtomicBool,
-    /// A disk has lost something: its directory is offline until the next start.
+    /// Whether a sync failure was injected. The affected directory stays offline until the next startup.
     has_broken: AtomicBool,
     running: AtomicUsize,
 }
 
 impl History {
     fn draw(&self, below: u64) -> u64 {
-        self.draw.lock().expect("one thread").below(below)
+        self.draw.lock().expect("the lock is not poisoned").below(below)
     }
 
     fn pick<'a, T>(&self, of: &'a [T]) -> Option<&'a T> {
@@ -79,10 +83,10 @@ impl History {
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().expect("one thread")
+        self.ledger.lock().expect("the lock is not poisoned")
     }
 
-    /// A partition that may be there.
+    /// Returns a random partition of a topic that may exist.
     fn any_partition(&self) -> Option<(String, Uuid, usize)> {
         let all = self.ledger().partitions();
         self.pick(&all).cloned()
@@ -121,7 +125,8 @@ impl Life {
     }
 }
 
-/// One attempt to get one more record acknowledged, or the one that was not; `None` if another one is under way.
+/// Makes one attempt to produce the partition's unacknowledged record, or a new record if there is none.
+/// Returns the error code, or `None` if another attempt is in progress or the topic is gone.
 async fn produce(life: &Life, client: &mut Client, id: Uuid, partition: usize) -> Option<i16> {
     if std::mem::replace(&mut life.history.ledger().of(id, partition)?.is_busy, true) {
         return None;
@@ -153,7 +158,7 @@ async fn produce_alone(life: &Life, client: &mut Client, id: Uuid, partition: us
     };
     let mut builder = BatchBuilder::new().producer(ProducerId(producer), ProducerEpoch(epoch), sequence);
     builder.push(life.host.wall().0, None, Some(value.as_bytes()), &[]);
-    let mut request = produce_request("", i32::try_from(partition).expect("few"), builder.build());
+    let mut request = produce_request("", i32::try_from(partition).expect("fits in i32"), builder.build());
     request.topic_data[0].topic_id = id;
     let answer = client.call(&request, 13).await;
     let answer = &answer.responses[0].partition_responses[0];
@@ -204,7 +209,7 @@ async fn delete(life: &Life, client: &mut Client, name: &str, id: Uuid) {
     }
 }
 
-/// Has some of the records of every partition go, with one request.
+/// Deletes a random prefix of every partition with a single DeleteRecords request.
 async fn cut(life: &Life, client: &mut Client) {
     let mut asked = Vec::new();
     let mut topics: Vec<DeleteRecordsTopic> = Vec::new();
@@ -215,17 +220,18 @@ async fn cut(life: &Life, client: &mut Client) {
             if topics.last().is_none_or(|topic| *topic.name != *cut.0) {
                 topics.push(DeleteRecordsTopic { name: cut.0.clone().into(), ..Default::default() });
             }
-            topics.last_mut().expect("one is there").partitions.push(DeleteRecordsPartition {
-                partition_index: i32::try_from(partition).expect("few"),
+            topics.last_mut().expect("a topic was pushed above").partitions.push(DeleteRecordsPartition {
+                partition_index: i32::try_from(partition).expect("fits in i32"),
                 offset: cut.2,
                 ..Default::default()
             });
-            let id = ledger.begin_cut(cut.clone()).expect("it is there");
+            let id = ledger.begin_cut(cut.clone()).expect("the partition exists");
             asked.push((cut, id));
         }
     }
     let request = DeleteRecordsRequest { topics, timeout_ms: 1_000, ..Default::default() };
-    // What it writes down takes its time often: much may happen to the topics meanwhile.
+    // Often slow down the write of the log start offset checkpoint, so that the topics can change while the
+    // request is in progress.
     if life.history.draw(2) == 0 {
         life.disk.set_slow("log-start", 1 + life.history.draw(100));
     }
@@ -234,17 +240,21 @@ async fn cut(life: &Life, client: &mut Client) {
     let mut answers =
         answer.topics.iter().flat_map(|topic| topic.partitions.iter().map(|of| (&topic.name, of)));
     for (cut, id) in &asked {
-        let (name, partition) = answers.next().expect("each is answered");
-        assert_eq!((&**name, partition.partition_index as usize), (&*cut.0, cut.1), "in order");
+        let (name, partition) = answers.next().expect("the response lists every partition");
+        assert_eq!(
+            (&**name, partition.partition_index as usize),
+            (&*cut.0, cut.1),
+            "the response should be in request order"
+        );
         life.history.ledger().end_cut(cut, *id, partition.error_code == NONE);
     }
 }
 
-/// Something that somebody asks of topics.
+/// Performs one random admin operation: creates or deletes a topic, moves a partition, or deletes records.
 async fn operate(life: Life) {
     life.pass(life.history.draw(100)).await;
     let mut client = life.connect();
-    let name = *life.history.pick(&NAMES).expect("some");
+    let name = *life.history.pick(&NAMES).expect("not empty");
     if !life.history.ledger().topics.contains_key(name) {
         return create(&life, &mut client, name).await;
     }
@@ -257,11 +267,11 @@ async fn operate(life: Life) {
             }
         }
         2..6 => {
-            let dir = *life.history.pick(&DIRS).expect("some");
+            let dir = *life.history.pick(&DIRS).expect("not empty");
             if life.history.draw(10) == 0 {
                 break_one(&life, dir, 5);
             }
-            let partitions = vec![i32::try_from(partition).expect("few")];
+            let partitions = vec![i32::try_from(partition).expect("fits in i32")];
             let topics = vec![AlterReplicaLogDirTopic { name: name.into(), partitions }];
             let dirs = vec![AlterReplicaLogDir { path: dir.to_owned().into(), topics }];
             client.call(&AlterReplicaLogDirsRequest { dirs }, 2).await;
@@ -270,36 +280,36 @@ async fn operate(life: Life) {
     }
 }
 
-/// One of the next syncs there fails, and the directory is offline until the next start. Only one in a life: without any
-/// the broker ends.
+/// Makes one of the next syncs in `dir` fail, which takes the directory offline until the next startup. This
+/// happens at most once for each incarnation, because the broker exits when no directory is left.
 fn break_one(life: &Life, dir: &str, syncs_max: u64) {
     if life.tasks.has_broken.swap(true, Ordering::Relaxed) {
         return;
     }
-    tracing::info!(at = %life.host.mono().0, dir, "a disk breaks soon");
+    tracing::info!(at = %life.host.mono().0, dir, "injecting a sync failure");
     let kind = std::io::ErrorKind::Other;
     let fault = if life.history.draw(3) == 0 { Fault::Sync(kind) } else { Fault::SyncDir(kind) };
     life.disk.inject_at(dir, life.history.draw(syncs_max) as u32, fault);
 }
 
-/// Something that happens to disks or to the process, and passes.
+/// Injects one random, temporary fault into a disk or the process.
 async fn storm(life: Life) {
     const SLOW: [&str; 9] =
         ["/a", "/b", "/c", "-future", "log-start", "recovery-point", "partition.metadata", ".log", "/m"];
     life.pass(life.history.draw(300)).await;
     let lasts_ms = 1 + life.history.draw(300);
-    let tell = |what: &str, of: &str| tracing::info!(at = %life.host.mono().0, what, of, lasts_ms, "a storm");
+    let tell = |what: &str, of: &str| tracing::info!(at = %life.host.mono().0, what, of, lasts_ms, "injecting a fault");
     match life.history.draw(8) {
-        0 => break_one(&life, life.history.pick(&DIRS).expect("some"), 20),
+        0 => break_one(&life, life.history.pick(&DIRS).expect("not empty"), 20),
         1..5 => {
-            let part = life.history.pick(&SLOW).expect("some");
+            let part = life.history.pick(&SLOW).expect("not empty");
             tell("slow", part);
             life.disk.set_slow(part, 1 + life.history.draw(150));
             life.pass(lasts_ms).await;
             life.disk.set_slow(part, 0);
         }
         5..7 => {
-            let dir = life.history.pick(&DIRS).expect("some");
+            let dir = life.history.pick(&DIRS).expect("not empty");
             tell("full", dir);
             let dir = Path::new(dir);
             let room_bytes = life.history.draw(500);
@@ -316,13 +326,13 @@ async fn storm(life: Life) {
     }
 }
 
-/// Everything that was acknowledged is there, and can be added to.
+/// Checks that every acknowledged record is present and that every partition accepts a new record.
 async fn look_at_all(life: &Life) {
     let mut client = life.connect();
     let seed = life.history.seed;
     learn_of_unanswered(life, &mut client).await;
     let online = life.broker.broker().dirs.online().len();
-    assert_eq!(online, DIRS.len(), "seed {seed}: a directory is offline and nothing was wrong with it");
+    assert_eq!(online, DIRS.len(), "seed {seed}: a healthy directory is offline");
     let partitions = life.history.ledger().partitions();
     for (name, id, partition) in partitions {
         let until = life.host.mono().plus_ms(PATIENCE_MS);
@@ -331,7 +341,10 @@ async fn look_at_all(life: &Life) {
             if error == Some(NONE) {
                 break;
             }
-            assert!(life.host.mono() < until, "seed {seed}: {name}-{partition} takes nothing: {error:?}");
+            assert!(
+                life.host.mono() < until,
+                "seed {seed}: {name}-{partition} does not accept writes: {error:?}"
+            );
             life.pass(100).await;
         }
         let (log_start, found) = read(&mut client, id, &name, partition).await;
@@ -341,13 +354,17 @@ async fn look_at_all(life: &Life) {
     }
 }
 
-/// Topics whose creation or deletion was asked for, and the answer never came.
+/// Updates the ledger from the broker's metadata for topics whose creation or deletion got no response.
 async fn learn_of_unanswered(life: &Life, client: &mut Client) {
     let all = client.call(&MetadataRequest { topics: None, ..Default::default() }, 12).await;
     let mut ledger = life.history.ledger();
     let there: BTreeSet<Uuid> = all.topics.iter().map(|topic| topic.topic_id).collect();
     ledger.topics.retain(|name, topic| {
-        assert!(topic.is_doubtful || there.contains(&topic.id), "seed {}: {name} is gone", life.history.seed);
+        assert!(
+            topic.is_doubtful || there.contains(&topic.id),
+            "seed {}: topic {name} has disappeared",
+            life.history.seed
+        );
         topic.is_doubtful = false;
         there.contains(&topic.id)
     });
@@ -360,13 +377,14 @@ async fn learn_of_unanswered(life: &Life, client: &mut Client) {
 }
 
 async fn read(client: &mut Client, id: Uuid, name: &str, partition: usize) -> (i64, Vec<(i64, String)>) {
-    let index = i32::try_from(partition).expect("few");
+    let index = i32::try_from(partition).expect("fits in i32");
     let partitions =
         vec![ListOffsetsPartition { partition_index: index, timestamp: EARLIEST, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: name.to_owned().into(), partitions, ..Default::default() }];
     let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
     let log_start = client.call(&request, 4).await.topics[0].partitions[0].offset;
-    let (mut next, mut found) = (log_start, Vec::new());
+    let mut next = log_start;
+    let mut found = Vec::new();
     loop {
         let mut request = fetch_request("", index, next, 0);
         request.topics[0].topic_id = id;
@@ -376,7 +394,7 @@ async fn read(client: &mut Client, id: Uuid, name: &str, partition: usize) -> (i
         let Some(Records::Inline(bytes)) = &partition.records else { return (log_start, found) };
         let before = found.len();
         for scanned in scan_batches(bytes) {
-            let Ok(Scanned::Batch(batch)) = scanned else { panic!("a whole batch of magic 2") };
+            let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
             for record in RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]) {
                 let record = record.expect("a valid record");
                 let value = String::from_utf8(record.value.expect("a value").to_vec()).expect("text");
@@ -407,7 +425,8 @@ async fn live(host: SimHost, disk: Arc<MemoryDisk>, history: Arc<History>) -> En
         "log.initial.task.delay.ms=0".to_owned(),
     ];
     let broker = start_with(&host, &configs).await;
-    let broker = broker.unwrap_or_else(|error| panic!("seed {}: no start: {error}", history.seed));
+    let broker =
+        broker.unwrap_or_else(|error| panic!("seed {}: the broker failed to start: {error}", history.seed));
     let life = Life { host, disk, broker: Arc::new(broker), history, tasks: Arc::default() };
     life.history.ledger().restart();
     look_at_all(&life).await;
@@ -424,7 +443,7 @@ async fn live(host: SimHost, disk: Arc<MemoryDisk>, history: Arc<History>) -> En
         life.spawn("operator", operate);
     }
     life.spawn("storm", storm);
-    tracing::info!(at = %life.host.mono().0, "all that was acknowledged is there");
+    tracing::info!(at = %life.host.mono().0, "verified all acknowledged records");
     life.pass(LIFE_MS_MIN + life.history.draw(LIFE_MS_MAX - LIFE_MS_MIN)).await;
     if life.history.draw(3) > 0 {
         return End::Killed;
@@ -435,7 +454,7 @@ async fn live(host: SimHost, disk: Arc<MemoryDisk>, history: Arc<History>) -> En
     }
     look_at_all(&life).await;
     let Life { broker, .. } = life;
-    let Ok(broker) = Arc::try_unwrap(broker) else { panic!("the tasks have ended") };
+    let Ok(broker) = Arc::try_unwrap(broker) else { panic!("all tasks should have stopped") };
     broker.stop().await;
     End::Stopped
 }
@@ -445,10 +464,11 @@ fn run_history(seed: u64) {
     let history = Arc::new(History { seed, draw, ledger: Mutex::default() });
     let mut disk = Arc::new(MemoryDisk::default());
     for number in 0..LIVES {
-        let (of_life, history_of_life) = (disk.clone(), history.clone());
-        let life = |host| live(host, of_life, history_of_life);
+        let broker_disk = disk.clone();
+        let shared_state = history.clone();
+        let life = |host| live(host, broker_disk, shared_state);
         let (end, _) = sim::run_interleaved(seed * LIVES + number, disk.clone(), life);
-        // A file system that has lost names takes nothing more until it is mounted again.
+        // A file system that has lost directory entries accepts no more writes until it is remounted.
         if matches!(end, End::Killed) && (history.draw(2) == 0 || disk.has_lost_names()) {
             disk = Arc::new(disk.after_power_cut(history.draw(u64::MAX)));
         }
@@ -458,7 +478,7 @@ fn run_history(seed: u64) {
 }
 
 #[test]
-fn whatever_happens_what_was_acknowledged_is_there_once_and_can_be_added_to() {
+fn acknowledged_records_are_stored_exactly_once_and_partitions_stay_writable_under_random_faults() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("KLAMM_HISTORY") {
         Some(seed) => {

@@ -1,4 +1,4 @@
-//! Sessions that end, and delegation tokens, in virtual time.
+//! Tests of SASL session expiry, re-authentication and delegation tokens in virtual time.
 
 use klamm_protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, ScramCredentialDeletion, ScramCredentialUpsertion,
@@ -17,7 +17,7 @@ impl Client {
         ErrorCode::check(self.call(&SaslHandshakeRequest { mechanism: mechanism.into() }, 1).await.error_code)
     }
 
-    /// Gives the session's length.
+    /// Authenticates with SASL/PLAIN and returns the session lifetime in milliseconds.
     async fn log_in(&mut self, user: &str) -> Result<i64, ErrorCode> {
         self.shake_hands("PLAIN").await?;
         let answer =
@@ -44,7 +44,7 @@ impl Client {
     }
 }
 
-/// With the user `a` logged in.
+/// Runs `scenario` with the given session lifetime and a client that is authenticated as user `a`.
 fn with_sessions_of(ms: i64, scenario: impl AsyncFnOnce(&Broker<SimHost>, Client)) {
     let settings = format!(
         "listeners=SASL_PLAINTEXT://127.0.0.1:9092\nsasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256\n\
@@ -65,7 +65,7 @@ async fn pass(broker: &Broker<SimHost>, ms: u64) {
 }
 
 #[test]
-fn s10_behind_its_end_a_session_serves_a_login_and_nothing_else() {
+fn an_expired_session_accepts_only_reauthentication() {
     with_sessions_of(5_000, async |broker, mut client| {
         pass(broker, 6_000).await;
         assert_eq!(client.log_in("a").await, Ok(5_000));
@@ -80,7 +80,7 @@ fn s10_behind_its_end_a_session_serves_a_login_and_nothing_else() {
 }
 
 #[test]
-fn s10_who_logs_in_again_otherwise_or_not_to_the_end_is_out() {
+fn a_mismatched_or_incomplete_reauthentication_closes_the_connection() {
     for way in 0..4 {
         with_sessions_of(5_000, async |broker, mut client| {
             match way {
@@ -103,7 +103,7 @@ fn s10_who_logs_in_again_otherwise_or_not_to_the_end_is_out() {
 }
 
 #[test]
-fn s10_l4_a_request_that_was_sent_in_time_outlasts_its_throttle() {
+fn a_request_sent_before_the_session_expires_is_served_after_throttling() {
     with_sessions_of(5_000, async |_, mut client| {
         client.call(&quotas::quota("user", "producer_byte_rate", 1e3), 1).await;
         assert!(client.call(&quotas::records(20_000), 9).await.throttle_time_ms > 9_000);
@@ -112,7 +112,7 @@ fn s10_l4_a_request_that_was_sent_in_time_outlasts_its_throttle() {
 }
 
 #[test]
-fn a_deleted_user_loses_its_connections_even_if_the_name_is_set_again() {
+fn deleting_a_user_closes_its_connections_even_if_the_user_is_recreated() {
     sim::run(1, |host| async move {
         let settings = [
             "listeners=PLAINTEXT://127.0.0.1:9092,SASL_PLAINTEXT://127.0.0.1:9094",
@@ -138,7 +138,7 @@ fn a_deleted_user_loses_its_connections_even_if_the_name_is_set_again() {
         let mut app = Client { transport, inbox: BytesMut::new(), next_correlation_id: 1 };
         app.log_in_by_scram("app", "first").await;
         admin.call(&set("second"), 0).await;
-        assert!(app.is_served().await, "a new password alone ends no connection");
+        assert!(app.is_served().await, "a password change should not close connections");
         admin.call(&AlterUserScramCredentialsRequest { deletions, ..Default::default() }, 0).await;
         admin.call(&set("third"), 0).await;
         assert!(!app.is_served().await);
@@ -146,7 +146,7 @@ fn a_deleted_user_loses_its_connections_even_if_the_name_is_set_again() {
 }
 
 #[test]
-fn d3_expired_tokens_are_swept() {
+fn expired_delegation_tokens_are_removed() {
     with_sessions_of(0, async |broker, mut client| {
         for max_lifetime_ms in [1_000, -1] {
             assert_eq!(

@@ -1,4 +1,5 @@
-//! Transaction markers as a coordinator sends them, into topics and into `__consumer_offsets`.
+//! Tests of transaction markers, sent as a coordinator would send them, to ordinary topics and to
+//! `__consumer_offsets`.
 
 use klamm_protocol::messages::describe_producers::{
     DescribeProducersRequest, PartitionResponse, TopicRequest,
@@ -18,7 +19,7 @@ const INVALID_REQUEST: i16 = 42;
 const INVALID_PRODUCER_EPOCH: i16 = 47;
 const COORDINATOR_FENCED: i16 = 52;
 
-/// Of producer 7: for these partitions of a topic.
+/// Builds a commit marker of producer 7 for the given partitions of `topic`.
 fn marker(topic: &str, partitions: &[i32], epoch: i16, coordinator_epoch: i32) -> WritableTxnMarker {
     let topic = WritableTxnMarkerTopic {
         name: topic.to_owned().into(),
@@ -35,7 +36,7 @@ fn marker(topic: &str, partitions: &[i32], epoch: i16, coordinator_epoch: i32) -
     }
 }
 
-/// The errors of all partitions, in order.
+/// Sends the markers and returns the error codes of all partitions, in response order.
 async fn write(client: &mut Client, markers: Vec<WritableTxnMarker>) -> Vec<i16> {
     let request = WriteTxnMarkersRequest { markers, ..Default::default() };
     let response = client.call(&request, 2).await;
@@ -43,7 +44,7 @@ async fn write(client: &mut Client, markers: Vec<WritableTxnMarker>) -> Vec<i16>
     topics.flat_map(|topic| &topic.partitions).map(|partition| partition.error_code).collect()
 }
 
-/// A record of producer 8 in `t-0`; its offset.
+/// Produces a record to `t-0` as producer 8 and returns its offset.
 async fn produce(client: &mut Client, sequence: i32) -> i64 {
     let mut builder = BatchBuilder::new().producer(ProducerId(8), ProducerEpoch(1), sequence);
     builder.push(sim::WALL_START_MS, None, Some(b"v"), &[]);
@@ -61,7 +62,7 @@ async fn describe(client: &mut Client, topic: &str, partition: i32) -> Partition
 }
 
 #[test]
-fn markers_are_written_each_for_itself_and_producers_are_described() {
+fn markers_succeed_or_fail_independently_and_their_producers_are_described() {
     sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -78,8 +79,8 @@ fn markers_are_written_each_for_itself_and_producers_are_described() {
         ];
         assert_eq!(write(&mut client, impossible.into()).await, [INVALID_REQUEST; 4]);
         let internal = vec![marker("__transaction_state", &[0], 3, 9)];
-        assert_eq!(write(&mut client, internal).await, [UNKNOWN_PARTITION], "until it is created");
-        assert_eq!(produce(&mut client, 40).await, 1, "behind the marker");
+        assert_eq!(write(&mut client, internal).await, [UNKNOWN_PARTITION], "the topic does not exist yet");
+        assert_eq!(produce(&mut client, 40).await, 1, "the record should follow the marker");
         let described = describe(&mut client, "t", 0).await;
         let told = |at: usize| {
             let producer = &described.active_producers[at];
@@ -99,7 +100,7 @@ fn markers_are_written_each_for_itself_and_producers_are_described() {
 }
 
 #[test]
-fn what_is_named_again_and_again_is_done_and_told_once() {
+fn duplicates_in_a_request_are_processed_and_reported_once() {
     sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -107,7 +108,7 @@ fn what_is_named_again_and_again_is_done_and_told_once() {
         let mut repeated = marker("t", &[1, 0].repeat(1_000), 3, 9);
         repeated.topics.push(repeated.topics[0].clone());
         assert_eq!(write(&mut client, vec![repeated]).await, [0, 0]);
-        assert_eq!(produce(&mut client, 0).await, 1, "behind one marker");
+        assert_eq!(produce(&mut client, 0).await, 1, "only one marker should have been written");
         let topic =
             TopicRequest { name: "t".into(), partition_indexes: [1, 0].repeat(1_000), ..Default::default() };
         let request = DescribeProducersRequest { topics: vec![topic.clone(), topic], ..Default::default() };
@@ -129,7 +130,7 @@ fn what_is_named_again_and_again_is_done_and_told_once() {
 }
 
 #[test]
-fn a_marker_that_a_full_disk_does_not_take_costs_no_group_its_coordinator() {
+fn a_marker_rejected_by_a_full_disk_does_not_unload_the_group_coordinator() {
     let disk = Arc::new(MemoryDisk::default());
     let small = disk.clone();
     sim::run_on(1, disk, move |host| async move {
@@ -139,9 +140,9 @@ fn a_marker_that_a_full_disk_does_not_take_costs_no_group_its_coordinator() {
         let all = || vec![marker("__consumer_offsets", &[0, 1, 2], 3, 9)];
         assert_eq!(write(&mut client, all()).await, [0; 3]);
         small.set_capacity_bytes(Some(0));
-        assert_eq!(write(&mut client, all()).await, [UNKNOWN_PARTITION; 3], "as Kafka says it");
+        assert_eq!(write(&mut client, all()).await, [UNKNOWN_PARTITION; 3], "the error should match Kafka's");
         small.set_capacity_bytes(None);
-        // A coordinator that loads again would say so.
+        // If the coordinator were reloading, this commit would return an error.
         assert_eq!(commit(&mut client, "g", 9).await, 0);
         assert_eq!(write(&mut client, all()).await, [0; 3]);
         assert_eq!(commit(&mut client, "g", 10).await, 0);
@@ -150,7 +151,7 @@ fn a_marker_that_a_full_disk_does_not_take_costs_no_group_its_coordinator() {
 }
 
 #[test]
-fn producers_that_idle_are_forgotten() {
+fn idle_producer_ids_expire() {
     sim::run(1, |host| async move {
         let expiry = ["producer.id.expiration.ms=60000", "producer.id.expiration.check.interval.ms=5000"];
         let running = start_with(&host, &expiry.map(str::to_owned)).await.expect("starts");
@@ -165,7 +166,7 @@ fn producers_that_idle_are_forgotten() {
 }
 
 #[test]
-fn a_group_coordinator_takes_markers_in_its_turn_and_outlives_those_that_are_refused() {
+fn the_group_coordinator_serializes_markers_with_commits_and_survives_rejected_markers() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
@@ -173,7 +174,7 @@ fn a_group_coordinator_takes_markers_in_its_turn_and_outlives_those_that_are_ref
         let all =
             |epoch, coordinator_epoch| marker("__consumer_offsets", &[0, 1, 2], epoch, coordinator_epoch);
         for offset in 0..3 {
-            // At once: the commits come between the markers, or before, or behind.
+            // The requests are concurrent, so the commit may come before, between or after the markers.
             let mut others: Vec<Client> = (0..3).map(|_| Client::connect(&host, &running)).collect();
             for other in &mut others {
                 other
@@ -182,7 +183,7 @@ fn a_group_coordinator_takes_markers_in_its_turn_and_outlives_those_that_are_ref
             }
             assert_eq!(commit(&mut client, "g", offset).await, 0);
             for other in &mut others {
-                let frame = other.receive().await.expect("answered");
+                let frame = other.receive().await.expect("receives a response");
                 let (_, body) =
                     wire::decode_response(frame, WriteTxnMarkersRequest::API_KEY, 2).expect("decodes");
                 let body: klamm_protocol::messages::write_txn_markers::WriteTxnMarkersResponse = body;
@@ -193,7 +194,7 @@ fn a_group_coordinator_takes_markers_in_its_turn_and_outlives_those_that_are_ref
         }
         assert_eq!(write(&mut client, vec![all(2, 9)]).await, [INVALID_PRODUCER_EPOCH; 3]);
         assert_eq!(write(&mut client, vec![all(3, 8)]).await, [COORDINATOR_FENCED; 3]);
-        // A coordinator that loads again would say so.
+        // If the coordinator were reloading, this commit would return an error.
         assert_eq!(commit(&mut client, "g", 9).await, 0);
         assert_eq!(committed(&host, &mut client, "g").await, Ok(9));
     });

@@ -1,4 +1,4 @@
-//! Partitions that move to another log directory while they are written, and what a power cut leaves of it.
+//! Tests of moving partitions between log directories during writes, and of power cuts during a move.
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ pub(super) async fn produce(client: &mut Client, value: &str) -> bool {
     response.responses[0].partition_responses[0].error_code == 0
 }
 
-/// The directories that list `t-0`, and whether as a copy on its way.
+/// Returns each directory that lists `t-0`, and whether it lists it as a future replica.
 async fn places(client: &mut Client) -> Vec<(String, bool)> {
     let described = client.call(&DescribeLogDirsRequest { topics: None }, 5).await;
     let mut found = Vec::new();
@@ -45,7 +45,7 @@ async fn places(client: &mut Client) -> Vec<(String, bool)> {
 pub(super) async fn all_values(client: &mut Client) -> Vec<String> {
     let mut all = Vec::new();
     loop {
-        let offset = i64::try_from(all.len()).expect("few");
+        let offset = i64::try_from(all.len()).expect("fits in i64");
         let response = client.call(&fetch_request("t", 0, offset, 0), 11).await;
         assert_eq!(response.responses[0].partitions[0].error_code, 0);
         let found = values(&response);
@@ -61,7 +61,7 @@ pub(super) async fn wait_ms(host: &SimHost, ms: u64) {
 }
 
 #[test]
-fn r24_r35_a_new_partition_is_there_at_once_and_its_epoch_moves_along_without_records() {
+fn a_new_empty_partition_can_be_moved_immediately_and_keeps_its_leader_epoch() {
     sim::run(1, |host| async move {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -91,7 +91,8 @@ fn a_partition_moves_with_all_its_segments_while_it_is_written() {
             expected.push(big.clone());
         }
         assert_eq!(ask(&mut client, 0, "/b").await, 0);
-        let (mut number, mut was_seen_moving) = (0, false);
+        let mut number = 0;
+        let mut was_seen_moving = false;
         while places(&mut client).await != [("/b".to_owned(), false)] {
             number += 1;
             was_seen_moving |= places(&mut client).await.contains(&("/b".to_owned(), true));
@@ -100,12 +101,15 @@ fn a_partition_moves_with_all_its_segments_while_it_is_written() {
                 expected.push(value);
             }
             wait_ms(&host, 1).await;
-            assert!(number < 1_000, "the move ends");
+            assert!(number < 1_000, "the move should finish");
         }
         assert!(was_seen_moving && number > 1);
         assert!(produce(&mut client, "last").await);
         expected.push("last".to_owned());
-        assert!(all_values(&mut client).await == expected, "everything is there, once and in order");
+        assert!(
+            all_values(&mut client).await == expected,
+            "every record should be present once and in order"
+        );
         wait_ms(&host, 20).await;
         let left: Vec<_> = names.list_dir(Path::new("/a")).unwrap();
         assert!(left.iter().all(|entry| !entry.name.starts_with("t-0")), "{left:?}");
@@ -126,7 +130,7 @@ fn a_partition_moves_with_all_its_segments_while_it_is_written() {
 }
 
 #[test]
-fn moves_that_cannot_be_are_refused_and_one_is_taken_back() {
+fn invalid_moves_are_rejected_and_a_move_can_be_cancelled() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -142,7 +146,7 @@ fn moves_that_cannot_be_are_refused_and_one_is_taken_back() {
 }
 
 #[test]
-fn what_has_the_name_where_a_partition_moves_to_is_set_aside() {
+fn a_stale_directory_at_the_destination_of_a_move_is_set_aside() {
     let disk = Arc::new(MemoryDisk::default());
     let left = disk.clone();
     sim::run_on(1, disk, |host| async move {
@@ -180,7 +184,8 @@ fn a_move_that_fails_leaves_the_partition_where_it_was() {
     }
 }
 
-/// Produces while a move goes on, until the power goes or the move is over; what was acknowledged.
+/// Produces during a move, until the power is cut or the move is over. Returns the acknowledged values and
+/// the number of disk operations since the move began.
 async fn move_under_load(host: SimHost, disk: Arc<MemoryDisk>, cut_after: Option<u64>) -> (Vec<String>, u64) {
     let running = start_on(&host).await;
     let mut client = Client::connect(&host, &running);
@@ -210,7 +215,7 @@ async fn move_under_load(host: SimHost, disk: Arc<MemoryDisk>, cut_after: Option
 }
 
 #[test]
-fn a_power_cut_at_any_step_of_a_move_loses_nothing_that_was_acknowledged() {
+fn a_power_cut_at_any_step_of_a_move_loses_no_acknowledged_records() {
     let disk = Arc::new(MemoryDisk::default());
     let of_run = disk.clone();
     let ((_, steps), _) = sim::run_on(1, disk, |host| move_under_load(host, of_run, None));
@@ -227,7 +232,7 @@ fn a_power_cut_at_any_step_of_a_move_loses_nothing_that_was_acknowledged() {
             let all = all_values(&mut client).await;
             let is_there = |value: &String| all.contains(value);
             assert!(acknowledged.iter().all(is_there), "cut at {cut}: {acknowledged:?} in {all:?}");
-            // The move that was interrupted begins anew, unless it was over or not begun.
+            // The interrupted move restarts, unless it had finished or had not begun.
             wait_ms(&host, 200).await;
             assert!(produce(&mut client, "after").await, "cut at {cut}");
             assert_eq!(places(&mut client).await.len(), 1, "cut at {cut}");
@@ -236,9 +241,10 @@ fn a_power_cut_at_any_step_of_a_move_loses_nothing_that_was_acknowledged() {
     }
 }
 
-/// Whatever the target does not make durable, the directory that the partition came from counts as long as it is there.
+/// Whatever the destination fails to make durable, the copy in the source directory is authoritative for as
+/// long as it exists.
 #[test]
-fn a_move_whose_target_fails_at_any_flush_loses_nothing_that_was_acknowledged() {
+fn a_flush_failure_at_the_destination_of_a_move_loses_no_acknowledged_records() {
     let apart = ["log.dirs=/a,/b", "metadata.log.dir=/m"].map(str::to_owned);
     for (calls, is_power_cut) in (0..30).flat_map(|calls| [(calls, false), (calls, true)]) {
         let disk = Arc::new(MemoryDisk::default());
@@ -271,7 +277,7 @@ fn a_move_whose_target_fails_at_any_flush_loses_nothing_that_was_acknowledged() 
             let running = start_with(&host, &apart).await.expect("starts");
             let mut client = Client::connect(&host, &running);
             let mut all = all_values(&mut client).await;
-            // What was refused may be there all the same.
+            // Records whose produce request failed may still be in the log.
             all.retain(|value| acknowledged.contains(value));
             assert_eq!(all, acknowledged, "after {calls}, {is_power_cut}");
         });
@@ -279,7 +285,7 @@ fn a_move_whose_target_fails_at_any_flush_loses_nothing_that_was_acknowledged() 
 }
 
 #[test]
-fn a_move_keeps_to_its_rate_and_goes_on_when_retention_cuts_what_was_copied() {
+fn a_move_respects_its_throttle_and_continues_after_copied_records_are_deleted() {
     sim::run_on(1, Arc::default(), |host| async move {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -294,10 +300,10 @@ fn a_move_keeps_to_its_rate_and_goes_on_when_retention_cuts_what_was_copied() {
         assert_eq!(ask(&mut client, 0, "/b").await, 0);
         wait_ms(&host, 5_000).await;
         let moving = [("/a".to_owned(), false), ("/b".to_owned(), true)];
-        assert_eq!(places(&mut client).await, moving, "12 MB take more than five seconds");
+        assert_eq!(places(&mut client).await, moving, "moving 12 MB should take more than five seconds");
         assert_eq!(delete_records(&mut client, 20).await.0, 0);
         while places(&mut client).await != [("/b".to_owned(), false)] {
-            assert!(host.mono().since_ms(began) < 60_000, "it hangs");
+            assert!(host.mono().since_ms(began) < 60_000, "the move is stuck");
             wait_ms(&host, 500).await;
         }
     });

@@ -1,27 +1,29 @@
-//! What clients know of their topics, and what a broker must therefore have.
+//! A model of what clients know about their topics, and therefore of what the broker must store.
 //!
-//! Pure: the history tells what was asked and answered, and asks whether what is read agrees.
+//! The ledger does no I/O. The simulation reports requests and responses to it, and then checks the records
+//! that it reads against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_protocol::ids::Uuid;
 
-/// Every topic that may be there, by name.
+/// Every topic that may exist, by name.
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) topics: BTreeMap<String, Known>,
-    /// DeleteRecords that were not answered yet: a topic's name, a partition, and below which offset.
+    /// The DeleteRecords operations that have not received a response yet.
     cuts: Vec<Cut>,
     next_value: u64,
 }
 
+/// A topic name, a partition, and the offset below which records are deleted.
 type Cut = (String, usize, i64);
 
-/// One topic of a name.
+/// The topic that currently has a given name.
 pub(super) struct Known {
     pub(super) id: Uuid,
     pub(super) partitions: Vec<Records>,
-    /// Its deletion was asked for and not answered.
+    /// Whether a deletion was requested and not confirmed.
     pub(super) is_doubtful: bool,
 }
 
@@ -29,22 +31,23 @@ pub(super) struct Known {
 #[derive(Default)]
 pub(super) struct Records {
     acknowledged: BTreeMap<i64, String>,
-    /// Sent, maybe again and again, and never answered.
+    /// The value that was sent, possibly several times, and not acknowledged yet.
     pub(super) pending: Option<String>,
-    /// Producer id, epoch and the next batch's sequence.
+    /// The producer ID and epoch.
     pub(super) producer: Option<(i64, i16)>,
     pub(super) next_sequence: i32,
-    /// Its producer waits for an answer.
+    /// Whether the producer is waiting for a response.
     pub(super) is_busy: bool,
-    /// Below this all was deleted, as answered, and as asked for.
+    /// The lower and upper bound of the log start offset: the highest confirmed deletion offset, and the
+    /// highest requested one.
     deleted: (i64, i64),
 }
 
 impl Ledger {
-    /// A value that no other record has.
+    /// Returns a value that no other record has.
     pub(super) fn new_value(&mut self) -> String {
         self.next_value += 1;
-        // Some fill a segment alone.
+        // Some values are large enough to fill a segment.
         let padding = if self.next_value.is_multiple_of(5) { 200 } else { 0 };
         format!("{}{}", self.next_value, " ".repeat(padding))
     }
@@ -54,7 +57,7 @@ impl Ledger {
         self.topics.insert(name.to_owned(), Known { id, partitions, is_doubtful: false });
     }
 
-    /// Somebody asks for a partition's records to go; tells whose they are.
+    /// Records that a DeleteRecords request is being sent. Returns the ID of the topic that it is meant for.
     pub(super) fn begin_cut(&mut self, cut: Cut) -> Option<Uuid> {
         let topic = self.topics.get_mut(&cut.0)?;
         let deleted = &mut topic.partitions.get_mut(cut.1)?.deleted;
@@ -63,7 +66,8 @@ impl Ledger {
         Some(topic.id)
     }
 
-    /// It was answered, with success or without. A later topic of the name may have been meant, if it has so many records.
+    /// Records the response to a DeleteRecords request, whether it succeeded or not. The request may have
+    /// been applied to a newer topic with the same name, if that topic has enough records.
     pub(super) fn end_cut(&mut self, cut: &Cut, of: Uuid, is_done: bool) {
         self.cuts.retain(|one| one != cut);
         if let Some(records) = self.of(of, cut.1).filter(|_| is_done) {
@@ -79,7 +83,7 @@ impl Ledger {
         }
     }
 
-    /// The process is gone, and who waited for an answer gets none.
+    /// Records a broker restart. Requests that were in flight never get a response.
     pub(super) fn restart(&mut self) {
         for cut in std::mem::take(&mut self.cuts) {
             self.may_be_cut(&cut);
@@ -88,16 +92,17 @@ impl Ledger {
         partitions.for_each(|records| records.is_busy = false);
     }
 
-    /// All partitions: their topic's name and id, and which they are.
+    /// Returns the topic name, topic ID and index of every partition.
     pub(super) fn partitions(&self) -> Vec<(String, Uuid, usize)> {
         let of = |(name, topic): (&String, &Known)| {
-            let (name, id) = (name.clone(), topic.id);
+            let name = name.clone();
+            let id = topic.id;
             (0..topic.partitions.len()).map(move |at| (name.clone(), id, at))
         };
         self.topics.iter().flat_map(of).collect()
     }
 
-    /// Behind the last record that is known of each partition.
+    /// Returns, for each partition, the offset after its last acknowledged record.
     pub(super) fn ends(&self) -> Vec<Cut> {
         let of = |(name, id, at): (String, Uuid, usize)| {
             let end = self
@@ -110,7 +115,7 @@ impl Ledger {
         self.partitions().into_iter().map(of).collect()
     }
 
-    /// The partition, unless the topic is gone.
+    /// Returns the partition, or `None` if its topic no longer exists.
     pub(super) fn of(&mut self, id: Uuid, partition: usize) -> Option<&mut Records> {
         self.topics.values_mut().find(|topic| topic.id == id)?.partitions.get_mut(partition)
     }
@@ -118,31 +123,34 @@ impl Ledger {
 
 impl Records {
     pub(super) fn acknowledge(&mut self, offset: i64) {
-        let value = self.pending.take().expect("it was sent");
+        let value = self.pending.take().expect("a record is pending");
         let earlier = self.acknowledged.insert(offset, value);
         assert_eq!(earlier, None, "offset {offset} was acknowledged twice");
         self.next_sequence += 1;
     }
 
-    /// Behind the last record that is known.
+    /// Returns the offset after the last acknowledged record.
     pub(super) fn end(&self) -> i64 {
         self.acknowledged.keys().next_back().map_or(0, |last| last + 1)
     }
 
-    /// What is wrong with a log that starts there and holds this.
+    /// Checks a log that starts at `log_start` and holds `stored`. Returns the first violation, if any.
     pub(super) fn fault(&self, log_start: i64, found: &[(i64, String)]) -> Option<String> {
         if !(self.deleted.0..=self.deleted.1).contains(&log_start) {
-            return Some(format!("it starts at {log_start}, deleted was {:?}", self.deleted));
+            return Some(format!(
+                "the log starts at {log_start}, outside the expected bounds {:?}",
+                self.deleted
+            ));
         }
         let by_offset: BTreeMap<i64, &String> =
             found.iter().map(|(offset, value)| (*offset, value)).collect();
         if !found.is_sorted_by(|one, next| one.0 < next.0) {
-            return Some("its offsets do not rise".to_owned());
+            return Some("the offsets do not increase".to_owned());
         }
         for (offset, value) in self.acknowledged.range(log_start..) {
             if by_offset.get(offset) != Some(&value) {
                 return Some(format!(
-                    "{value:?} was acknowledged at {offset}, where {:?} is",
+                    "{value:?} was acknowledged at offset {offset}, but the log has {:?} there",
                     by_offset.get(offset)
                 ));
             }
@@ -152,7 +160,7 @@ impl Records {
             let is_known =
                 self.acknowledged.get(offset) == Some(value) || self.pending.as_ref() == Some(value);
             if !is_known || !seen.insert(value) {
-                return Some(format!("{value:?} at {offset} is a double or was never sent"));
+                return Some(format!("{value:?} at offset {offset} is a duplicate or was never sent"));
             }
         }
         None
@@ -164,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_lost_doubled_moved_or_strange_is_a_fault() {
+    fn lost_duplicated_reordered_and_unknown_records_are_violations() {
         let mut records = Records::default();
         for (offset, value) in [(0, "a"), (1, "b"), (2, "c")] {
             records.pending = Some(value.to_owned());
@@ -189,6 +197,6 @@ mod tests {
             assert!(records.fault(start, &bad).is_some(), "{start} {bad:?}");
         }
         records.deleted.0 = 1;
-        assert!(records.fault(0, &log(&["a", "b", "c"], 0)).is_some(), "deleted records are back");
+        assert!(records.fault(0, &log(&["a", "b", "c"], 0)).is_some(), "deleted records must not reappear");
     }
 }
