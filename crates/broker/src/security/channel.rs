@@ -1,7 +1,9 @@
-//! A connection with TLS or without, as one kind of [`Transport`].
+//! A connection with or without TLS, as a single [`Transport`] type.
 //!
-//! **Invariants** (T9): what is sealed stays in its owner's queue until the socket has taken all of it, so that nobody
-//! has to ask about a second queue; and while anything is read and not handed on, the channel is ready.
+//! **Invariants:**
+//! - Data that has been encrypted stays in the caller's queue until the socket has accepted all of it, so
+//!   callers never need to know about a second queue.
+//! - The channel is ready for reading as long as it holds received data that it has not yet returned.
 
 use std::io::{self, BufRead as _, ErrorKind, IoSlice, Write as _};
 use std::sync::Arc;
@@ -13,15 +15,15 @@ use klamm_security::rustls::{ClientConfig, ClientConnection, Connection};
 
 use crate::request::framing::send_all;
 
-/// Sealed, or read, at once: it stays in the processor's cache between the steps.
+/// How much is encrypted or read at a time. This much stays in the CPU cache between the steps.
 const PIECE_BYTES: usize = 64 << 10;
-/// Read at once of a handshake.
+/// How much is read at a time during the handshake.
 const HANDSHAKE_PIECE_BYTES: usize = 4 << 10;
-/// The first byte of a record of a handshake, and of an alert.
+/// The first byte of a TLS handshake record and of an alert record.
 const FIRST_BYTES: [u8; 2] = [0x16, 0x15];
 const READ: Interest = Interest { read: true, write: false };
 
-/// See the module.
+/// A socket, optionally wrapped in TLS.
 pub(crate) struct Channel<T> {
     socket: T,
     tls: Option<Box<Tls>>,
@@ -29,11 +31,11 @@ pub(crate) struct Channel<T> {
 
 struct Tls {
     connection: Connection,
-    /// From the socket, not yet opened.
+    /// Bytes read from the socket that are not yet decrypted.
     received: BytesMut,
-    /// For the socket.
+    /// TLS records that are waiting to be written to the socket.
     sealed: OutQueue,
-    /// How much of the owner's queue that stands for.
+    /// The number of bytes of the caller's queue that `encrypted` contains.
     sealed_bytes: usize,
 }
 
@@ -42,7 +44,7 @@ impl<T: Transport> Channel<T> {
         Self { socket, tls: None }
     }
 
-    /// As the client of the server `name`.
+    /// Sets up the client side of a connection to the server `name`, with a TLS handshake if `tls` is given.
     pub(crate) async fn to<H: Host>(
         host: &H,
         socket: T,
@@ -55,7 +57,8 @@ impl<T: Transport> Channel<T> {
         Box::pin(Self::secure(host, socket, connection.into(), false, |_| Ok(()))).await
     }
 
-    /// Shakes hands; off this thread where a signature `is_slow`. `may_take` is asked for each piece that arrives.
+    /// Performs the TLS handshake. If `is_signing_slow` is set, the step that signs runs on the CPU pool.
+    /// `admit_bytes` is called for each chunk that arrives, and can abort the handshake.
     pub(crate) async fn secure<H: Host>(
         host: &H,
         mut socket: T,
@@ -70,9 +73,10 @@ impl<T: Transport> Channel<T> {
             sealed_bytes: 0,
         });
         tls.connection.set_buffer_limit(None);
-        let (mut is_first, mut opened) = (true, Ok(()));
+        let mut is_first = true;
+        let mut opened = Ok(());
         loop {
-            // An alert, too.
+            // Send pending records even after an error, because they may contain an alert.
             tls.take_records()?;
             let sent = send_all(&mut socket, std::mem::take(&mut tls.sealed)).await;
             opened.and(sent)?;
@@ -87,11 +91,11 @@ impl<T: Transport> Channel<T> {
                     Err(error) => return Err(error),
                 }
             }
-            // Who speaks no TLS would read an alert as the length of a frame (P6).
+            // Fail without an alert, which a plaintext peer would misread as the length of a frame.
             if std::mem::take(&mut is_first) && !FIRST_BYTES.contains(&tls.received[0]) {
                 return Err(io::Error::new(
                     ErrorKind::InvalidData,
-                    "the other end speaks plaintext, and this is TLS",
+                    "the peer is using plaintext, but this connection requires TLS",
                 ));
             }
             let may_sign = is_slow && tls.connection.negotiated_key_exchange_group().is_none();
@@ -100,7 +104,7 @@ impl<T: Transport> Channel<T> {
         }
     }
 
-    /// The other end's certificate, which is verified.
+    /// Returns the peer's verified certificate.
     pub(super) fn certificate(&self) -> Option<&[u8]> {
         Some(self.tls.as_ref()?.connection.peer_certificates()?.first()?)
     }
@@ -150,7 +154,7 @@ impl Tls {
         !self.received.is_empty() || !self.connection.wants_read()
     }
 
-    /// Until `into` has no room, or the connection has ended.
+    /// Decrypts into `into` until it is full or the connection has ended.
     fn fill(&mut self, socket: &mut impl Transport, into: &mut BytesMut) -> io::Result<()> {
         while let room @ 1.. = into.capacity() - into.len() {
             let mut reader = self.connection.reader();
@@ -175,7 +179,8 @@ impl Tls {
         Ok(())
     }
 
-    /// An idle connection keeps no buffer.
+    /// Reads from the socket. If there is nothing to read, the buffer is released, so an idle connection
+    /// holds no memory.
     fn receive(&mut self, socket: &mut impl Transport, bytes: usize) -> io::Result<usize> {
         self.received.reserve(bytes);
         socket.try_read(&mut self.received).inspect_err(|_| self.received = BytesMut::new())
@@ -186,15 +191,18 @@ impl Tls {
         self.received.advance(count);
         match self.connection.process_new_packets() {
             Ok(state) if count > 0 && state.tls_bytes_to_write() <= PIECE_BYTES => Ok(()),
-            // It has said farewell, or asks for answers of TLS's own without end.
+            // The peer has sent `close_notify`, or keeps provoking TLS-level responses.
             Ok(_) => Err(ErrorKind::ConnectionAborted.into()),
             Err(error) => Err(io::Error::new(ErrorKind::InvalidData, format!("TLS: {error}"))),
         }
     }
 
-    /// Seals the front of `queue`: bytes up to and with one region of a file, which sendfile cannot carry here (T10).
+    /// Encrypts the front of `queue`, up to and including one file region. The region is read into memory,
+    /// because `sendfile` cannot be used with TLS.
     fn seal(&mut self, queue: &OutQueue) -> io::Result<()> {
-        let (mut slices, mut room, mut of_file) = (Vec::new(), PIECE_BYTES, Vec::new());
+        let mut slices = Vec::new();
+        let mut room = PIECE_BYTES;
+        let mut of_file = Vec::new();
         for part in queue.parts() {
             match part {
                 _ if room == 0 => break,
@@ -206,7 +214,7 @@ impl Tls {
                 OutPart::File(region) => {
                     of_file = vec![0; (region.len_bytes as usize).min(room)];
                     match region.read_at(&mut of_file, region.position)? {
-                        0 => return Err(io::Error::other("the segment ends before the region")),
+                        0 => return Err(io::Error::other("the segment file ends before the region to send")),
                         count => of_file.truncate(count),
                     }
                     break;
@@ -241,7 +249,8 @@ mod tests {
     use super::*;
     use crate::request::framing::read_frame;
 
-    /// One end of two pipes that give so many bytes at once, and hold few more: in a handshake both ends write at once.
+    /// One end of a pair of pipes that deliver a limited number of bytes at a time. Each pipe holds a few
+    /// bytes more, because both ends write at once during a handshake.
     struct Narrow([Arc<Mutex<VecDeque<u8>>>; 2], usize);
 
     impl Transport for Narrow {
@@ -273,18 +282,18 @@ mod tests {
                 }
                 tokio::task::yield_now().await;
             }
-            panic!("both ends wait")
+            panic!("deadlock: both ends are waiting")
         }
     }
 
     #[test]
-    fn t9_records_arrive_wherever_they_are_cut() {
-        // rustls checks certificates by the machine's clock.
+    fn records_arrive_intact_however_they_are_split() {
+        // rustls validates certificates against the system clock.
         let now = RealHost::new().wall();
         let (key, authority) = authority::found(now).unwrap();
         let issued = authority::issue(&key, "a", vec!["a".to_owned()], now).unwrap();
-        let [trusted, own] =
-            [authority, issued].map(|pem| Store::read(pem.as_bytes(), None, Some("")).unwrap());
+        let trusted = Store::read(authority.as_bytes(), None, Some("")).unwrap();
+        let own = Store::read(issued.as_bytes(), None, Some("")).unwrap();
         for (protocol, width, bytes) in [
             ("TLSv1.3", 1, 17_000),
             ("TLSv1.2", 1, 300),
@@ -297,7 +306,8 @@ mod tests {
             let client =
                 ClientConnection::new(ciphers.client(None, &trusted, true).unwrap(), "a".try_into().unwrap());
             let body: Vec<u8> = (0..bytes).map(|at: u32| (at % 251) as u8).collect();
-            let (up, down) = (Arc::default(), Arc::default());
+            let up = Arc::default();
+            let down = Arc::default();
             let ends = (Narrow([Arc::clone(&up), Arc::clone(&down)], width), Narrow([down, up], width));
             sim::run(0, |host| async move {
                 let talk = async |end, connection: Connection, turns: [bool; 2]| {

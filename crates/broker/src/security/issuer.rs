@@ -1,6 +1,7 @@
-//! Whose tokens a listener takes for OAUTHBEARER, and that issuer's keys (S7, S8).
+//! The issuer whose tokens a listener accepts for OAUTHBEARER, and that issuer's signing keys.
 //!
-//! **Invariants:** no login waits for keys; the last good ones stay; all settings are those of the start.
+//! **Invariants:** authentication never waits for keys to be fetched. The last valid keys stay in use if a
+//! refresh fails. All settings are read once, at startup.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,33 +23,34 @@ use crate::config::{KeyFetcher, decode_text};
 
 const KEYS_BYTES_MAX: usize = 1 << 20;
 const FETCH_MS_MAX: u64 = 10_000;
-/// Between two looks at a file, or at whether a token has named an unknown key.
+/// How often to re-read a key file, and to check whether a token has referred to an unknown key.
 const LOOK_INTERVAL_MS: u64 = 1_000;
-/// Strangers can name unknown keys; the issuer hears of that once in so long.
+/// The minimum interval between refreshes triggered by an unknown key id, which any unauthenticated client
+/// can send.
 const HURRY_INTERVAL_MS: u64 = 5_000;
 const URL: &str = "jwks.endpoint.url";
 
 pub(super) struct Issuer {
     pub(super) expected: Arc<Expected>,
     pub(super) keys: ArcSwap<KeySet>,
-    /// A token has named a key that is not among them.
+    /// Set when a token refers to a key that is not in `keys`.
     pub(super) lacks_key: AtomicBool,
     source: Source,
-    /// The key that names it.
+    /// The config key that specifies the source, for error messages.
     blamed: String,
     refresh_ms: u64,
-    /// The first, and the longest.
+    /// The initial and the maximum backoff.
     backoff_ms: [u64; 2],
 }
 
 enum Source {
     File(PathBuf),
-    /// With its `ssl.*` properties.
+    /// A URL with its `ssl.*` properties.
     Url(String, BTreeMap<String, String>, Option<KeyFetcher>),
 }
 
 impl Issuer {
-    /// Reads a file of keys, and asks no server.
+    /// Creates the issuer. This reads a key file, but does not contact any server.
     pub(super) fn new(
         keys: &Keys,
         fetcher: Option<KeyFetcher>,
@@ -70,7 +72,8 @@ impl Issuer {
         {
             if is_missing && !keys.is(&key(&format!("allow.unverified.{claim}")), "true") {
                 let problem = format!(
-                    "is missing, so tokens of any {claim} would do; set it, or sasl.oauthbearer.allow.unverified.{claim}=true"
+                    "is missing, so tokens with any {claim} would be accepted; set it, or set \
+                     sasl.oauthbearer.allow.unverified.{claim}=true"
                 );
                 return Err(keys.error(&key(&format!("expected.{claim}")), problem));
             }
@@ -93,21 +96,22 @@ impl Issuer {
         })
     }
 
-    /// Gets the first keys, and keeps them fresh from then on. Without any every token would be refused, which clients take
-    /// for final.
+    /// Fetches the initial keys, and refreshes them in the background from then on. Without keys every token
+    /// would be rejected, which clients treat as a fatal error.
     pub(super) async fn start<H: Host>(
         self: &Arc<Self>,
         host: &H,
         failures: Counter,
     ) -> Result<(), SecurityError> {
-        let (deadline, mut failure_count) = (host.mono().plus_ms(self.backoff_ms[1]), 0);
+        let deadline = host.mono().plus_ms(self.backoff_ms[1]);
+        let mut failure_count = 0;
         while let Err(why) = self.refresh(host).await {
             failure_count += 1;
             let again = host.mono().plus_ms(self.pause_ms(failure_count));
             if again > deadline {
                 return Err(SecurityError {
                     key: self.blamed.clone(),
-                    problem: format!("gives no keys: {why}"),
+                    problem: format!("cannot load the signing keys: {why}"),
                 });
             }
             host.sleep_until(again).await;
@@ -129,18 +133,22 @@ impl Issuer {
         self.lacks_key.store(false, Ordering::Relaxed);
         let keys = match &self.source {
             Source::File(path) => {
-                let (disk, path) = (host.disk(), path.clone());
+                let disk = host.disk();
+                let path = path.clone();
                 host.offload(Pool::Flush, move || read(&*disk, &path)).await?
             }
             Source::Url(url, ssl, fetcher) => {
-                let KeyFetcher(fetch) = fetcher.ok_or("this program has no HTTP client; name a file")?;
-                let answer = tokio::select! { biased;
-                    answer = fetch(url.clone(), ssl.clone(), KEYS_BYTES_MAX) => answer?,
-                    () = host.sleep_until(host.mono().plus_ms(FETCH_MS_MAX)) => return Err("no answer in time".to_owned()),
+                let KeyFetcher(fetch) = fetcher.ok_or("this program has no HTTP client; use a file: URL")?;
+                let response = tokio::select! { biased;
+                    response = fetch(url.clone(), ssl.clone(), KEYS_BYTES_MAX) => response?,
+                    () = host.sleep_until(host.mono().plus_ms(FETCH_MS_MAX)) => return Err("the request timed out".to_owned()),
                 };
-                match answer {
+                match response {
                     (200, body) => KeySet::parse(&decode_text(&body))?,
-                    (300..400, _) => return Err("it redirects; name where to".to_owned()),
+                    (300..400, _) => {
+                        return Err("the server responded with a redirect; use the URL that it redirects to"
+                            .to_owned());
+                    }
                     (status, _) => return Err(format!("status {status}")),
                 }
             }
@@ -152,9 +160,9 @@ impl Issuer {
 
 impl Source {
     fn of(keys: &Keys, key: &str, fetcher: Option<KeyFetcher>) -> Result<Self, SecurityError> {
-        let wrong = |what| keys.error(key, format!("{what}; name the issuer's keys as https://… or file:/…"));
-        let url =
-            keys.get(key).ok_or_else(|| wrong("is missing, and tokens without a signature are not taken"))?;
+        let wrong =
+            |what| keys.error(key, format!("{what}; specify the issuer's keys as https://… or file:/…"));
+        let url = keys.get(key).ok_or_else(|| wrong("is missing, and unsigned tokens are not accepted"))?;
         if let Some(path) = url.strip_prefix("file:") {
             return Ok(Self::File(path.strip_prefix("//").unwrap_or(path).replace("%20", " ").into()));
         }
@@ -170,12 +178,16 @@ impl Source {
             Some("http") => {
                 return Err(keys.error(
                     key,
-                    format!("whoever is on the way could put in keys; use https, or set {allow}=true"),
+                    format!(
+                        "over http, an attacker on the network could substitute keys; use https, or set \
+                         {allow}=true"
+                    ),
                 ));
             }
-            _ => return Err(wrong("is no URL")),
+            _ => return Err(wrong("is not a URL")),
         }
-        // As in Kafka, the server's trust is the system's, or stands among the options.
+        // As in Kafka, the server is verified with the system's trust store, or with one given in the JAAS
+        // options.
         let mut ssl = options(keys, Mechanism::OAuthBearer)?;
         ssl.retain(|key, _| key.starts_with("ssl."));
         Ok(Self::Url(url.to_owned(), ssl, fetcher))
@@ -190,7 +202,8 @@ fn read(disk: &dyn Disk, path: &std::path::Path) -> Result<KeySet, String> {
 }
 
 async fn follow<H: Host>(issuer: Weak<Issuer>, host: H, failures: Counter) {
-    let (mut asked, mut failure_count) = (host.mono(), 0_u32);
+    let mut asked = host.mono();
+    let mut failure_count = 0_u32;
     while let Some(issuer) = issuer.upgrade() {
         let due = asked.plus_ms(issuer.pause_ms(failure_count));
         if host.mono() < due {
@@ -198,12 +211,12 @@ async fn follow<H: Host>(issuer: Weak<Issuer>, host: H, failures: Counter) {
             continue;
         }
         let failure = issuer.refresh(&host).await.err();
-        (asked, failure_count) =
-            (host.mono(), failure.as_ref().map_or(0, |_| failure_count.saturating_add(1)));
-        // What fails once may be half a file, or a server's restart.
+        asked = host.mono();
+        failure_count = failure.as_ref().map_or(0, |_| failure_count.saturating_add(1));
+        // A single failure may be only a partially written file or a server restart.
         failures.inc_by((failure_count >= 2).into());
         if let Some(why) = failure.filter(|_| failure_count == 2) {
-            tracing::error!("{}: {why}; the last good keys stay in force, and it is tried on", issuer.blamed);
+            tracing::error!("{}: {why}; keeping the last valid keys and retrying", issuer.blamed);
         }
     }
 }

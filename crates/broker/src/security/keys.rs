@@ -1,4 +1,5 @@
-//! The keys of one listener, its own before the plain ones, and the files that they name.
+//! The security settings of one listener, and the files that they refer to. A listener-prefixed key takes
+//! precedence over the plain key.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,32 +11,32 @@ use klamm_security::sasl::Mechanism;
 
 use crate::config::secrets::without_embedded;
 
-/// A system's whole bundle of authorities has a twentieth.
+/// A system's entire CA bundle is about a twentieth of this size.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// A setting by which a listener would not be safe, or would not work.
+/// A setting that would make a listener insecure or unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {problem}")]
 pub struct SecurityError {
     /// The key to change.
     pub key: String,
-    /// What is wrong; never a secret.
+    /// A description of the problem. It never contains a secret.
     pub problem: String,
 }
 
-/// Everything that a listener's security is made of: while it is equal, nothing has changed.
+/// All inputs to a listener's security. If two values are equal, nothing needs to be reloaded.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Keys {
     pub(super) name: String,
     layers: ConfigLayers,
-    /// By path.
+    /// The contents of each file, by path.
     files: BTreeMap<String, Result<Vec<u8>, String>>,
     pub(super) jaas_file: Option<String>,
     pub(super) java_properties: BTreeMap<String, String>,
 }
 
 impl Keys {
-    /// Reads the files; may block.
+    /// Collects the settings and reads the files. This may block.
     pub(super) fn read(
         name: &str,
         layers: &ConfigLayers,
@@ -66,17 +67,17 @@ impl Keys {
         this
     }
 
-    /// The key as this listener's own.
+    /// Returns `key` with this listener's prefix.
     pub(super) fn prefixed(&self, key: &str) -> String {
         format!("listener.name.{}.{key}", self.name.to_lowercase())
     }
 
-    /// The value that was given for this listener alone.
+    /// Returns the value that is set specifically for this listener.
     pub(super) fn own(&self, key: &str) -> Option<&str> {
         self.layers.text(&self.prefixed(key)).map(str::trim)
     }
 
-    /// The value that counts; `None` if that is empty.
+    /// Returns the effective value, or `None` if it is empty.
     pub(super) fn get(&self, key: &str) -> Option<&str> {
         let default = || broker_definitions().get(key)?.default;
         self.own(key)
@@ -86,7 +87,8 @@ impl Keys {
             .filter(|text| !text.is_empty())
     }
 
-    /// The key that counts for one mechanism: with its name in front, if the listener has that.
+    /// Returns the effective key for a mechanism: prefixed with the mechanism's name if the listener sets
+    /// that key, and otherwise `key` itself.
     pub(super) fn of_mechanism(&self, mechanism: Mechanism, key: &str) -> String {
         let own = format!("{}.{key}", mechanism.name().to_lowercase());
         if self.own(&own).is_some() { own } else { key.to_owned() }
@@ -100,12 +102,12 @@ impl Keys {
         split_list(self.get(key).unwrap_or_default())
     }
 
-    /// The bytes of the file at `path`, which `key` names.
+    /// Returns the contents of the file at `path`, which is the value of `key`.
     pub(super) fn file(&self, key: &str, path: &str) -> Result<&[u8], SecurityError> {
         self.files[path].as_deref().map_err(|error| self.error(key, format!("cannot read {path}: {error}")))
     }
 
-    /// Blames the key that counts.
+    /// Creates an error that names the form of `key` that is in effect.
     pub(super) fn error(&self, key: &str, problem: impl std::fmt::Display) -> SecurityError {
         let problem = without_embedded(&problem.to_string(), self.get(key).unwrap_or_default());
         match self.own(key) {

@@ -1,7 +1,8 @@
-//! A connection's login by SASL: its rounds, how long it lasts, and the next one on the same connection (KIP-368, S10).
+//! A connection's SASL session: the authentication exchange, the session lifetime, and re-authentication on
+//! the same connection (KIP-368).
 //!
-//! **Invariants:** mechanism and principal never change; between the beginning of a login and its success, and behind its
-//! end, no other request is served.
+//! **Invariants:** the mechanism and the principal never change. No other request is served while
+//! authentication is in progress, or after the session has expired.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,11 +24,11 @@ use super::listener::ListenerSecurity;
 use super::node::{Secured, Security};
 use crate::request::{CloseReason, Frame, Handled};
 
-/// Between two renewals, as in Kafka.
+/// The minimum interval between two re-authentications, as in Kafka.
 const RENEWAL_INTERVAL_MS_MIN: u64 = 1_000;
-/// A client that is throttled all the time must not be logged in for ever.
+/// Caps the grace period, so that a client that is constantly throttled does not stay authenticated forever.
 const GRACE_MS_MAX: u64 = 60_000;
-/// A year.
+/// One year.
 const SESSION_MS_MAX: u64 = 365 * 86_400_000;
 
 pub(crate) struct Lease {
@@ -35,23 +36,25 @@ pub(crate) struct Lease {
     listener: Arc<Secured>,
     peer: IpAddr,
     mechanism: Mechanism,
-    /// From the first success on.
+    /// Set once the first authentication has succeeded.
     holder: Option<Holder>,
     phase: Phase,
-    /// The image in which the login under way has looked up its user.
+    /// The image in which the current authentication looked up its user.
     login_image: Option<Arc<MetadataImage>>,
     may_renew_at: MonoMs,
-    /// By which the login lasts longer than the client was told.
+    /// How much longer the session lasts than the lifetime reported to the client.
     grace_ms: u64,
 }
 
 struct Holder {
-    /// As the image has the users of SCRAM.
+    /// The key under which the image stores SCRAM users.
     user: (i8, Arc<str>),
     token_id: Option<Arc<str>>,
-    /// Which user of that name it was; `None` for a token, and for a login before there was any metadata.
+    /// Distinguishes users that had the same name. It is `None` for a token, and if no metadata was available
+    /// during authentication.
     incarnation: Option<Incarnation>,
-    /// Loading a snapshot renews all incarnations, and leaves this as it is.
+    /// Identifies the user after a snapshot is loaded, which replaces all incarnations but leaves the
+    /// credential unchanged.
     credential: Option<Arc<ScramCredential>>,
 }
 
@@ -82,7 +85,7 @@ impl Lease {
         }
     }
 
-    /// Who has logged in, if anybody has yet.
+    /// Returns the authenticated identity, or `None` if authentication has not completed.
     pub(super) fn asker(&self) -> Result<Option<Asker>, CloseReason> {
         self.failure().map_or(Ok(()), Err)?;
         Ok(self.holder.as_ref().map(|holder| {
@@ -96,13 +99,17 @@ impl Lease {
         if let Phase::Failed(why) = &self.phase { Some(CloseReason::Refused(why.clone())) } else { None }
     }
 
-    /// Requests that were sent in time may have waited for so long.
+    /// Extends the grace period, because throttling may delay requests that were sent before the session
+    /// expired.
     pub(crate) fn note_throttle(&mut self, ms: u32) {
         self.grace_ms = (self.grace_ms + u64::from(ms)).min(GRACE_MS_MAX);
     }
 
-    /// Whether a request of `api` is served. A deleted user or token is let go, even if the name has been set again; Kafka
-    /// serves such a connection on. A new password alone ends no connection.
+    /// Checks that a request of `api` may be served.
+    ///
+    /// The connection is closed if its user or token has been deleted, even if the name has since been
+    /// recreated. Kafka keeps serving such a connection. A password change alone does not close any
+    /// connection.
     pub(crate) fn check(
         &self,
         host: &impl Host,
@@ -112,19 +119,19 @@ impl Lease {
         let why = match &self.phase {
             Phase::Failed(why) => why,
             _ if self.is_renewed_by(host, api) => return Ok(()),
-            Phase::LoggingIn(_) => "it breaks off a login",
+            Phase::LoggingIn(_) => "the client sent another request during authentication",
             Phase::Until(Some(end)) if host.mono() >= end.plus_ms(self.grace_ms) => {
-                "its session is over, and it has not logged in again"
+                "the SASL session expired without re-authentication"
             }
             Phase::Until(_) if self.is_revoked(host, image) => {
-                "its user is deleted, or its token has expired"
+                "the user was deleted or the delegation token expired"
             }
             Phase::Until(_) => return Ok(()),
         };
         Err(CloseReason::Refused(why.to_owned()))
     }
 
-    /// Whether a request of `api` is for [`Lease::renew`].
+    /// Returns whether a request of `api` must be passed to [`SaslSession::reauthenticate`].
     pub(crate) fn is_renewed_by(&self, host: &impl Host, api: ApiKey) -> bool {
         match (&self.phase, api) {
             (Phase::Until(Some(_)), ApiKey::SaslHandshake) => host.mono() >= self.may_renew_at,
@@ -149,7 +156,7 @@ impl Lease {
             self.phase = Phase::LoggingIn(Box::new(Server::new(self.mechanism)));
             ErrorCode::None
         } else {
-            self.fail("it logs in again by another mechanism, or one that is not enabled".to_owned());
+            self.fail("the client re-authenticated with a different or disabled mechanism".to_owned());
             ErrorCode::UnsupportedSaslMechanism
         };
         Ok(meta.reply(&SaslHandshakeResponse {
@@ -158,7 +165,7 @@ impl Lease {
         }))
     }
 
-    /// Takes the client's next token. The answer to a wrong one comes late (P5).
+    /// Processes the client's next SASL token. The response to an invalid token is delayed.
     pub(super) fn step<H: Host>(
         &mut self,
         host: &H,
@@ -169,7 +176,8 @@ impl Lease {
         let pause =
             answer.is_none().then(|| host.sleep_until(host.mono().plus_ms(self.security.failure_delay_ms)));
         let pause = pause.map(|pause| Box::pin(pause) as BoxFuture<'static, ()>);
-        let (error_code, mechanism) = (ErrorCode::SaslAuthenticationFailed.code(), self.mechanism);
+        let error_code = ErrorCode::SaslAuthenticationFailed.code();
+        let mechanism = self.mechanism;
         async move {
             if let Some(pause) = pause {
                 pause.await;
@@ -192,7 +200,8 @@ impl Lease {
         else {
             return None;
         };
-        let (settings, issuer) = (self.listener.in_force.load_full(), self.listener.issuer.clone());
+        let settings = self.listener.in_force.load_full();
+        let issuer = self.listener.issuer.clone();
         let own =
             settings.login.as_ref().filter(|login| image.is_none() && login.mechanism == self.mechanism);
         let extra = own.map(|login| login.user.as_str()).zip(settings.own_credential.as_ref());
@@ -208,7 +217,7 @@ impl Lease {
         let (token, session_ms) = match (step, server.rejection) {
             (Step::Done(user, token), _) => (token, self.grant(host, &user, &server, &settings)?),
             (Step::More(token), rejection) => {
-                // Told in this round: some clients hang up before the next.
+                // Report the failure in this round, because some clients disconnect before the next.
                 rejection.into_iter().for_each(|why| self.fail(why.to_string()));
                 if let (Some(Rejection::UnknownKey), Some(issuer)) = (rejection, issuer) {
                     issuer.lacks_key.store(true, Ordering::Relaxed);
@@ -232,7 +241,8 @@ impl Lease {
         })
     }
 
-    /// Gives the length of the session; 0 has no end.
+    /// Completes a successful authentication, and returns the session lifetime in milliseconds. 0 means that
+    /// the session does not expire.
     fn grant(
         &mut self,
         host: &impl Host,
@@ -245,23 +255,26 @@ impl Lease {
             .as_ref()
             .is_some_and(|it| *it.user.1 != *user || it.token_id.is_some() != server.token_id.is_some())
         {
-            self.fail("it logs in again as somebody else".to_owned());
+            self.fail("the client re-authenticated as a different principal".to_owned());
             return None;
         }
-        let (name, is_again) = (self.mechanism.name(), self.holder.is_some());
+        let name = self.mechanism.name();
+        let is_again = self.holder.is_some();
         let of_token = server.end.map(|end| end.0.saturating_sub(server.tokens.now.0).max(1).cast_unsigned());
         let session_ms =
             self.listener.in_force.load().session_ms_max.get(name).copied().into_iter().chain(of_token).min();
-        // Clients count in nanoseconds, which a token "for ever" would overflow.
+        // Clients count in nanoseconds, which the lifetime of a token that never expires would overflow.
         let session_ms = session_ms.map(|ms| ms.min(SESSION_MS_MAX));
         self.grace_ms = 0;
         self.phase = Phase::Until(session_ms.map(|ms| host.mono().plus_ms(ms)));
         if is_again {
-            // A token about to end gives a short session, within which its client comes again.
+            // A token that is about to expire gives a short session, and its client must be able to
+            // re-authenticate within it.
             self.may_renew_at = host.mono().plus_ms(RENEWAL_INTERVAL_MS_MIN.min(session_ms.unwrap_or(0) / 2));
         }
         let hash = if let Mechanism::Scram(hash) = self.mechanism { hash as i8 } else { 0 };
-        let (key, image) = ((hash, user.into()), self.login_image.take().unwrap_or_default());
+        let key = (hash, user.into());
+        let image = self.login_image.take().unwrap_or_default();
         let incarnation = match self.mechanism {
             Mechanism::Plain => settings.plain_incarnations.get(user),
             _ => image.scram_incarnation(&key),
@@ -288,7 +301,8 @@ impl Lease {
         self.phase = Phase::Failed(why);
     }
 
-    /// A controller without metadata knows of no change.
+    /// Returns true if the user or token is no longer valid. A controller that has no metadata yet sees no
+    /// revocations.
     fn is_revoked(&self, host: &impl Host, image: Option<&MetadataImage>) -> bool {
         let Some(Holder { user, token_id, incarnation, credential }) = &self.holder else { return true };
         let is_same = |current: Option<&Incarnation>| {

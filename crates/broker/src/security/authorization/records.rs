@@ -1,4 +1,4 @@
-//! What is done to a partition's records, or asked about them.
+//! Authorization of the APIs that read, write or describe a partition's records.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,14 @@ use klamm_storage::read::plan::{FetchKey, FetchWanted};
 use super::{Guarded, Verdict, amend, message, take_denied};
 use crate::security::access::Access;
 
-/// Whether a Produce may have the transactional batches that it has, whatever its header says (CVE-2018-17196).
+/// Checks that a Produce request may contain its transactional batches, regardless of what the request's own
+/// fields claim (CVE-2018-17196).
 pub(crate) fn transactional_batches(
     access: &Access,
     request: &produce::ProduceRequest,
 ) -> Result<(), ErrorCode> {
     let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
-    // Each has one batch, or is refused.
+    // Each partition contains exactly one batch, or is rejected later.
     let mut headers =
         partitions.filter_map(|data| BatchHeader::parse(data.records.as_ref()?.as_inline()?).ok());
     match &request.transactional_id {
@@ -29,7 +30,8 @@ pub(crate) fn transactional_batches(
     }
 }
 
-/// What a Fetch gets nothing of, by place; a session's partitions are looked at with each request (A9).
+/// Returns the partitions of a Fetch request that are denied, by their index in `partitions`. The partitions
+/// of a fetch session are checked again on every request.
 pub(crate) fn fetched_partitions(
     access: &Access,
     is_replica: bool,
@@ -37,7 +39,8 @@ pub(crate) fn fetched_partitions(
 ) -> BTreeMap<usize, ErrorCode> {
     let of_replica =
         is_replica.then(|| access.cluster(ClusterAction).map_err(|_| ErrorCode::TopicAuthorizationFailed));
-    let (mut denied, mut first) = (BTreeMap::new(), 0);
+    let mut denied = BTreeMap::new();
+    let mut first = 0;
     for topic in
         wanted.chunk_by_mut(|(one, _), (next, _)| (one.topic_id, &one.topic) == (next.topic_id, &next.topic))
     {
@@ -45,7 +48,7 @@ pub(crate) fn fetched_partitions(
         if let Err(error) =
             of_replica.unwrap_or_else(|| access.topic_by_either(Read, &key.topic, key.topic_id.0))
         {
-            // No log has this offset: they take nothing of the room in the answer.
+            // No log has this offset, so the denied partitions use none of the response's byte limit.
             topic.iter_mut().for_each(|(_, wanted)| wanted.fetch_offset = -1);
             denied.extend((first..first + topic.len()).map(|place| (place, error)));
         }

@@ -1,5 +1,7 @@
-//! Share groups: a right on the group first, then on each topic. The partitions of a share session are looked at with each
-//! request, where they are looked up (`share/lookup.rs`). Their state is the brokers' own.
+//! Authorization of share groups. The group is checked first, then each topic.
+//!
+//! The partitions of a share session are checked on every request, when they are looked up
+//! (`share/lookup.rs`). Only brokers may access share group state.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ use klamm_protocol::messages::{
 use super::{Guarded, Verdict, amend, message, take_denied};
 use crate::security::access::Access;
 
-whole! {
+top_level_check! {
     |access, request| access.group(Read, &request.group_id).and_then(|()| {
         request.subscribed_topic_names.iter().flatten().try_for_each(|name| access.topic(Describe, name))
     }) => share_group_heartbeat::ShareGroupHeartbeatRequest;
@@ -25,20 +27,20 @@ whole! {
         share_acknowledge::ShareAcknowledgeRequest;
 }
 
-macro_rules! of_brokers {
+macro_rules! inter_broker_only {
     ($($api:ident::{$request:ident, $topic:ident};)*) => {$(
         impl Guarded for $api::$request {
             fn guard(&mut self, access: Access) -> Verdict<Self> {
                 let Err(error_code) = access.cluster(ClusterAction).map_err(ErrorCode::code) else { return Ok(None) };
-                let refuse = |asked: &$api::PartitionData| $api::PartitionResult {
-                    partition: asked.partition,
+                let reject = |requested: &$api::PartitionData| $api::PartitionResult {
+                    partition: requested.partition,
                     error_code,
                     error_message: message(error_code),
                     ..Default::default()
                 };
                 let results = self.topics.iter().map(|topic| $api::$topic {
                     topic_id: topic.topic_id,
-                    partitions: topic.partitions.iter().map(refuse).collect(),
+                    partitions: topic.partitions.iter().map(reject).collect(),
                 });
                 Err(Self::Response { results: results.collect() })
             }
@@ -46,7 +48,7 @@ macro_rules! of_brokers {
     )*};
 }
 
-of_brokers! {
+inter_broker_only! {
     initialize_share_group_state::{InitializeShareGroupStateRequest, InitializeStateResult};
     read_share_group_state::{ReadShareGroupStateRequest, ReadStateResult};
     write_share_group_state::{WriteShareGroupStateRequest, WriteStateResult};

@@ -1,5 +1,8 @@
-//! Streams groups: a right on the group, and to describe every topic of the topology. Whether a member may create the
-//! internal ones its handler asks: only the group knows which are missing.
+//! Authorization of streams groups, which requires a permission on the group and `Describe` on every topic of
+//! the topology.
+//!
+//! The handler checks whether a member may create the internal topics, because only the group knows which
+//! ones are missing.
 
 use klamm_cluster::acl::Operation::{Describe, Read};
 use klamm_cluster::acl::ResourceType;
@@ -13,7 +16,7 @@ use crate::security::access::Access;
 
 const HIDDEN_TOPICS: &str = "The described group uses topics that the client is not authorized to describe.";
 
-whole! {
+top_level_check! {
     |access, request| access.group(Read, &request.group_id).and_then(|()| {
         request.topology.iter().flat_map(topics_named).try_for_each(|name| access.topic(Describe, name))
     }) => StreamsGroupHeartbeatRequest;

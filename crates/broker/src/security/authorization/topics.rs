@@ -1,4 +1,4 @@
-//! Which topics somebody is told of, and may make, grow or delete.
+//! Authorization of the APIs that describe, create, expand or delete topics.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::security::access::Access;
 
 impl Guarded for metadata::MetadataRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        // Its handler creates only what may be created.
+        // The handler auto-creates only the topics that the principal may create.
         let named = self.topics.iter().flatten().count() > 0;
         let by_id: BTreeSet<Uuid> = self
             .topics
@@ -41,7 +41,8 @@ impl Guarded for metadata::MetadataRequest {
                     access.narrow(&mut topic.topic_authorized_operations, ResourceType::Topic, &name);
                     continue;
                 };
-                // Told is what was asked by, and nothing else. Before version 12 there has to be some name.
+                // Reveal only the name or id that the client sent. Before version 12, the name cannot be
+                // null.
                 let (name, topic_id) = match by_id.contains(&topic.topic_id) {
                     true => ((access.version < 12).then(Default::default), topic.topic_id),
                     false => (Some(name), Uuid::ZERO),
@@ -59,7 +60,7 @@ impl Guarded for metadata::MetadataRequest {
 
 impl Guarded for describe_topic_partitions::DescribeTopicPartitionsRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        // Its handler passes over what is hidden; an empty list would ask for all.
+        // The handler skips denied topics. They stay in the request, because an empty list means all topics.
         let denied = take_denied(
             &mut self.topics.clone(),
             |topic| access.topic(Describe, &topic.name),
@@ -98,8 +99,9 @@ impl Guarded for create_topics::CreateTopicsRequest {
             for topic in &mut response.topics {
                 if topic.error_code == 0 && !access.allows(DescribeConfigs, ResourceType::Topic, &topic.name)
                 {
-                    (topic.configs, topic.num_partitions, topic.replication_factor) =
-                        (Some(Vec::new()), -1, -1);
+                    topic.configs = Some(Vec::new());
+                    topic.num_partitions = -1;
+                    topic.replication_factor = -1;
                     topic.topic_config_error_code = ErrorCode::TopicAuthorizationFailed.code();
                 }
             }

@@ -1,4 +1,5 @@
-//! Producer ids and transactions: a right on the transactional id first, then on what takes part.
+//! Authorization of producer ids and transactions. The transactional id is checked first, then the topics and
+//! groups that take part.
 
 use klamm_cluster::acl::Operation::{Alter, ClusterAction, Describe, Read, TwoPhaseCommit, Write};
 use klamm_cluster::acl::ResourceType;
@@ -11,7 +12,7 @@ use klamm_protocol::messages::{
 use super::{Guarded, Verdict, amend, take_denied};
 use crate::security::access::Access;
 
-whole! {
+top_level_check! {
     |access, request| access.transactional_id(Write, &request.transactional_id) => end_txn::EndTxnRequest;
     |access, request| access
         .transactional_id(Write, &request.transactional_id)
@@ -39,7 +40,7 @@ impl Guarded for init_producer_id::InitProducerIdRequest {
 
 impl Guarded for add_partitions_to_txn::AddPartitionsToTxnRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        // From version 4 on it is brokers that ask.
+        // Only brokers send version 4 and later.
         if access.version >= 4 {
             access
                 .cluster(ClusterAction)
