@@ -1,4 +1,4 @@
-//! What clients and followers see of a partition whose brokers come and go, rule by rule.
+//! Tests how a partition behaves for clients and followers while its brokers stop and restart.
 
 use klamm_log::disk::Fault;
 use klamm_protocol::error_code::ErrorCode;
@@ -26,15 +26,16 @@ impl Cluster {
 }
 
 #[test]
-fn a_dead_leader_is_replaced_within_a_second_also_if_it_was_the_controller() {
+fn dead_leader_is_replaced_within_a_second_even_if_it_was_the_controller() {
     let mut was_controller = Vec::new();
     for seed in 0..8 {
         run(seed, &[STATIC], async |cluster| {
             let topic = cluster.begin(&NODES).await;
-            was_controller.push(cluster.quorum(1).await.expect("there").leader_id == 1);
+            was_controller
+                .push(cluster.quorum(1).await.expect("the quorum should be described").leader_id == 1);
             cluster.kill(1);
             let ms = cluster
-                .until("acknowledged", async |cluster| cluster.send(2, topic, "a").await == DONE)
+                .until("a record is acknowledged", async |cluster| cluster.send(2, topic, "a").await == DONE)
                 .await;
             assert!(ms < 1_000, "seed {seed}: {ms} ms");
         });
@@ -43,7 +44,7 @@ fn a_dead_leader_is_replaced_within_a_second_also_if_it_was_the_controller() {
 }
 
 #[test]
-fn b10_r33_a_leader_that_stands_still_keeps_its_session_and_commits_nothing_when_it_wakes() {
+fn paused_leader_keeps_its_session_until_the_timeout_and_commits_nothing_after_resuming() {
     run(1, &[STATIC], async |cluster| {
         let topic = cluster.begin(&NODES).await;
         cluster.set_suspended(1, true);
@@ -54,7 +55,7 @@ fn b10_r33_a_leader_that_stands_still_keeps_its_session_and_commits_nothing_when
         cluster.set_suspended(1, false);
         assert_eq!(cluster.send(1, topic, "old").await, Some(ErrorCode::NotLeaderOrFollower));
         cluster.calm().await;
-        let told = cluster.ask(1, &fetch(topic, 0)).await.expect("answered");
+        let told = cluster.ask(1, &fetch(topic, 0)).await.expect("Fetch should get a response");
         assert_eq!(
             (told.responses[0].partitions[0].current_leader.leader_id, &*told.node_endpoints[0].host),
             (2, "n2")
@@ -64,13 +65,20 @@ fn b10_r33_a_leader_that_stands_still_keeps_its_session_and_commits_nothing_when
 }
 
 #[test]
-fn r33_a_record_that_waits_when_its_leader_goes_is_told_the_next_one() {
+fn pending_produce_returns_the_new_leader_when_the_old_one_stops() {
     run(1, &[STATIC], async |cluster| {
         let topic = cluster.begin(&NODES).await;
-        let slow = if cluster.quorum(1).await.expect("there").leader_id == 3 { 2 } else { 3 };
+        let slow = if cluster.quorum(1).await.expect("the quorum should be described").leader_id == 3 {
+            2
+        } else {
+            3
+        };
         cluster.set_suspended(slow, true);
         cluster.terminate(1);
-        let answer = cluster.during(send(&cluster.client.clone(), 1, topic, "a")).await.expect("answered");
+        let answer = cluster
+            .during(send(&cluster.client.clone(), 1, topic, "a"))
+            .await
+            .expect("Produce should get a response");
         assert_eq!(
             (ErrorCode::of(answer.error_code), answer.current_leader.leader_id),
             (ErrorCode::NotLeaderOrFollower, 2)
@@ -79,7 +87,7 @@ fn r33_a_record_that_waits_when_its_leader_goes_is_told_the_next_one() {
 }
 
 #[test]
-fn b7_a_leader_that_is_back_at_once_without_its_page_cache_costs_nothing() {
+fn leader_that_restarts_immediately_without_its_page_cache_loses_no_records() {
     run(1, &[STATIC, "klamm.durability=page_cache"], async |cluster| {
         let topic = cluster.begin(&NODES).await;
         for _ in 0..50 {
@@ -92,7 +100,7 @@ fn b7_a_leader_that_is_back_at_once_without_its_page_cache_costs_nothing() {
 }
 
 #[test]
-fn a_power_cut_of_all_that_takes_a_disk_along_costs_nothing() {
+fn power_cut_of_all_nodes_with_one_lost_disk_loses_no_records() {
     for lost in NODES {
         run(1, &[STATIC], async |cluster| {
             let topic = cluster.begin(&NODES).await;
@@ -107,7 +115,7 @@ fn a_power_cut_of_all_that_takes_a_disk_along_costs_nothing() {
 }
 
 #[test]
-fn r6_r34_too_few_replicas_refuse_and_none_has_no_leader() {
+fn produce_fails_below_min_isr_and_a_partition_without_live_replicas_has_no_leader() {
     run(1, &[STATIC], async |cluster| {
         cluster.start_all();
         let topic = cluster.begin(&[1, 2]).await;
@@ -120,16 +128,22 @@ fn r6_r34_too_few_replicas_refuse_and_none_has_no_leader() {
         cluster.pass(5_000).await;
         cluster.kill(1);
         cluster.pass(5_000).await;
-        let told =
-            cluster.ask(3, &MetadataRequest { topics: None, ..Default::default() }).await.expect("answered");
+        let told = cluster
+            .ask(3, &MetadataRequest { topics: None, ..Default::default() })
+            .await
+            .expect("Metadata should get a response");
         assert_eq!(told.brokers.iter().map(|broker| broker.node_id).collect::<Vec<_>>(), [2, 3]);
-        let lost = told.topics.iter().find(|topic| topic.name.as_deref() == Some("lost")).expect("created");
+        let lost = told
+            .topics
+            .iter()
+            .find(|topic| topic.name.as_deref() == Some("lost"))
+            .expect("the topic should exist");
         assert_eq!(ErrorCode::of(lost.partitions[0].error_code), ErrorCode::LeaderNotAvailable);
     });
 }
 
 #[test]
-fn r7_r8_r36_a_replica_reads_to_the_end_and_counts_only_where_it_is_on_the_log() {
+fn follower_reads_to_the_log_end_and_only_valid_fetches_advance_the_high_watermark() {
     run(1, &[STATIC], async |cluster| {
         let topic = cluster.begin(&NODES).await;
         cluster.set_suspended(3, true);
@@ -140,24 +154,34 @@ fn r7_r8_r36_a_replica_reads_to_the_end_and_counts_only_where_it_is_on_the_log()
                 ..fetch(topic, offset)
             };
             let wanted = &mut request.topics[0].partitions[0];
-            (wanted.current_leader_epoch, wanted.last_fetched_epoch) = (leader_epoch, 0);
-            let answer = cluster.ask(1, &request).await.expect("answered");
+            wanted.current_leader_epoch = leader_epoch;
+            wanted.last_fetched_epoch = 0;
+            let answer = cluster.ask(1, &request).await.expect("Fetch should get a response");
             (ErrorCode::of(answer.responses[0].partitions[0].error_code), values(&answer).len())
         };
-        let (third, consumer) = ((3, -1), (-1, -1));
+        let third = (3, -1);
+        let consumer = (-1, -1);
         assert_eq!(asked(third, 0, 0).await, (ErrorCode::None, 1));
         assert_eq!(asked(third, 1, 1).await.0, ErrorCode::UnknownLeaderEpoch);
-        assert_eq!(asked((7, -1), 0, 1).await.0, ErrorCode::UnknownLeaderEpoch, "no replica");
-        assert_eq!(asked((3, 0), 0, 1).await.0, ErrorCode::NotLeaderOrFollower, "an earlier process");
-        assert_eq!(asked(third, 0, 5).await, (ErrorCode::None, 0), "diverging");
-        assert_eq!(asked(consumer, 0, 0).await, (ErrorCode::None, 0), "none of that has counted");
-        assert_eq!(asked(third, 0, 1).await, (ErrorCode::None, 0), "nothing that begins below its end");
+        assert_eq!(asked((7, -1), 0, 1).await.0, ErrorCode::UnknownLeaderEpoch, "node 7 is not a replica");
+        assert_eq!(asked((3, 0), 0, 1).await.0, ErrorCode::NotLeaderOrFollower, "the broker epoch is stale");
+        assert_eq!(asked(third, 0, 5).await, (ErrorCode::None, 0), "the follower's log has diverged");
+        assert_eq!(
+            asked(consumer, 0, 0).await,
+            (ErrorCode::None, 0),
+            "none of those fetches should advance the high watermark"
+        );
+        assert_eq!(
+            asked(third, 0, 1).await,
+            (ErrorCode::None, 0),
+            "no batch below the follower's log end offset should be returned"
+        );
         assert_eq!(asked(consumer, 0, 0).await, (ErrorCode::None, 1));
     });
 }
 
 #[test]
-fn r19_deleted_records_stay_deleted_under_the_next_leader() {
+fn deleted_records_stay_deleted_under_the_next_leader() {
     run(1, &[STATIC], async |cluster| {
         let topic = cluster.begin(&NODES).await;
         for value in ["a", "b"] {
@@ -165,16 +189,19 @@ fn r19_deleted_records_stay_deleted_under_the_next_leader() {
         }
         let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
         let topics = vec![DeleteRecordsTopic { name: TOPIC.into(), partitions }];
-        cluster.ask(1, &DeleteRecordsRequest { topics, timeout_ms: 4_000 }).await.expect("answered");
+        cluster
+            .ask(1, &DeleteRecordsRequest { topics, timeout_ms: 4_000 })
+            .await
+            .expect("DeleteRecords should get a response");
         cluster.kill(1);
         cluster.pass(2_000).await;
-        let answer = cluster.ask(2, &fetch(topic, 0)).await.expect("answered");
+        let answer = cluster.ask(2, &fetch(topic, 0)).await.expect("Fetch should get a response");
         assert_eq!(ErrorCode::of(answer.responses[0].partitions[0].error_code), ErrorCode::OffsetOutOfRange);
     });
 }
 
 #[test]
-fn b8_b12_a_directory_that_fails_is_told_at_once_or_ends_the_process() {
+fn failed_log_directory_is_reported_immediately_or_the_process_exits() {
     for is_heard in [true, false] {
         run(1, &[STATIC, "log.dirs=/a,/b", "metadata.log.dir=/metadata"], async |cluster| {
             let topic = cluster.begin(&NODES).await;
@@ -182,7 +209,8 @@ fn b8_b12_a_directory_that_fails_is_told_at_once_or_ends_the_process() {
             cluster.machine(1).disk.inject_at("t-0", 0, Fault::Sync(std::io::ErrorKind::Other));
             assert_ne!(cluster.send(1, topic, "a").await, DONE);
             if is_heard {
-                let ms = cluster.until("another leads", async |cluster| cluster.leader(1).await == 2).await;
+                let ms =
+                    cluster.until("node 2 is the leader", async |cluster| cluster.leader(1).await == 2).await;
                 assert!(ms < 200, "{ms} ms");
             } else {
                 assert!(cluster.last_words(1).await.contains("no controller could be told"));
@@ -192,14 +220,15 @@ fn b8_b12_a_directory_that_fails_is_told_at_once_or_ends_the_process() {
 }
 
 #[test]
-fn r30_r31_a_coordinator_moves_with_its_partition_and_answers_what_is_committed() {
+fn group_coordinator_moves_with_its_partition_and_returns_only_committed_offsets() {
     run(1, &[STATIC], async |cluster| {
         let topic_id = cluster.begin(&NODES).await;
         let find = async |cluster: &mut Cluster, asked| {
             let request = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
             cluster.ask(asked, &request).await;
             cluster.pass(2_000).await;
-            cluster.ask(asked, &request).await.expect("answered").coordinators[0].node_id
+            cluster.ask(asked, &request).await.expect("FindCoordinator should get a response").coordinators[0]
+                .node_id
         };
         let commit = async |cluster: &mut Cluster, node, committed_offset| {
             let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
@@ -215,7 +244,7 @@ fn r30_r31_a_coordinator_moves_with_its_partition_and_answers_what_is_committed(
             .into_iter()
             .filter(|node| *node != first)
             .for_each(|to| cluster.world.cut(&super::name(first), &super::name(to)));
-        assert_ne!(commit(cluster, first, 8).await, DONE, "nobody else has it");
+        assert_ne!(commit(cluster, first, 8).await, DONE, "the commit cannot have been replicated");
         cluster.pass(20_000).await;
         cluster.calm().await;
         assert_eq!(commit(cluster, first, 9).await, Some(ErrorCode::NotCoordinator));
@@ -225,7 +254,7 @@ fn r30_r31_a_coordinator_moves_with_its_partition_and_answers_what_is_committed(
         let answer = cluster
             .ask(second, &OffsetFetchRequest { groups, ..Default::default() })
             .await
-            .expect("answered");
+            .expect("OffsetFetch should get a response");
         assert_eq!(answer.groups[0].topics[0].partitions[0].committed_offset, 7);
     });
 }

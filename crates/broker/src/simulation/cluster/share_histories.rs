@@ -1,8 +1,14 @@
-//! A share group works off a queue under kills, power cuts, stops, full disks and lost connections, on one node and on three.
+//! Random simulation runs of a share group on one node and on three, with kills, power cuts, clean stops,
+//! full disks and lost connections.
 //!
-//! What was answered as accepted or rejected never comes again; no record is with two members under one leader; in the end each
-//! that was produced behind the group's first fetch was accepted, or has a dead letter for a reason.
-//! `KLAMM_SHARE_SEEDS` asks for more histories, `KLAMM_SHARE_SEED` for those from one on.
+//! The tests check these invariants:
+//!
+//! - A record is never redelivered after the broker has confirmed that it was accepted or rejected.
+//! - No record is held by two members under the same leader.
+//! - At the end, every record that was produced after the group's first fetch was either accepted or is in
+//!   the dead-letter topic, because it was rejected or reached the delivery limit.
+//!
+//! `KLAMM_SHARE_SEEDS` sets the number of runs, and `KLAMM_SHARE_SEED` sets the first seed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,14 +45,14 @@ const DELIVERY_LIMIT: i16 = 3;
 const FAULTS: usize = 6;
 const ANSWER_MS_MAX: u64 = 3_000;
 
-/// What the clients know.
+/// The state of the records as the clients have observed it.
 #[derive(Default)]
 struct Ledger {
     produced: BTreeSet<i64>,
-    /// Sent, whether it was answered or not.
+    /// The acknowledgements that were sent, as offset and type, whether or not a response arrived.
     said: BTreeSet<(i64, i8)>,
     done: BTreeSet<i64>,
-    /// With which count a release was answered.
+    /// For each released offset, the delivery count of the last release that the broker confirmed.
     released: BTreeMap<i64, i16>,
     held: BTreeMap<i64, Hold>,
 }
@@ -102,9 +108,10 @@ impl Clients<'_> {
         }
     }
 
-    /// Until the connection is lost.
+    /// Fetches and acknowledges records in one share session until the connection is lost.
     async fn work_in(&self, mut session: Session, worker: u64) -> Option<()> {
-        let (host, caller) = (&self.host, Caller::plain("member".to_owned()));
+        let host = &self.host;
+        let caller = Caller::plain("member".to_owned());
         let (_, partition) = look(host, self.any_node()).await?;
         let mut peer =
             within(host, ANSWER_MS_MAX, Peer::connect(host, &name(partition.leader_id), 9092, &caller))
@@ -145,7 +152,7 @@ impl Clients<'_> {
         }
     }
 
-    /// Checks a delivery; gives its offsets with their counts.
+    /// Checks the records in a ShareFetch response, and returns their offsets and delivery counts.
     async fn receive(&self, fetched: &ShareFetchResponse, hold: Hold, leader: i32) -> Vec<(i64, i16)> {
         let sent: Vec<_> = partitions(fetched).flat_map(|it| contents(&it.records)).map(|it| it.0).collect();
         let each = |(first, last, count)| (first..=last).map(move |offset| (offset, count));
@@ -153,14 +160,23 @@ impl Clients<'_> {
         let mut overlaps = Vec::new();
         for (offset, count) in &delivered {
             let mut ledger = self.ledger.borrow_mut();
-            assert!(*offset > 0 && sent.contains(offset) && *count <= DELIVERY_LIMIT, "{offset}, {count}");
-            assert!(!ledger.done.contains(offset), "{offset} was acknowledged, and comes again");
-            assert!(ledger.released.get(offset) < Some(count), "an attempt of {offset} is forgotten");
+            assert!(
+                *offset > 0 && sent.contains(offset) && *count <= DELIVERY_LIMIT,
+                "unexpected delivery of offset {offset} with delivery count {count}"
+            );
+            assert!(
+                !ledger.done.contains(offset),
+                "offset {offset} was redelivered after it had been acknowledged"
+            );
+            assert!(
+                ledger.released.get(offset) < Some(count),
+                "the delivery count of offset {offset} did not increase after a release"
+            );
             overlaps.extend(ledger.held.insert(*offset, hold).filter(|other| self.host.mono() < other.until));
         }
         for other in overlaps {
             let epoch = look(&self.host, leader).await.map(|(_, partition)| partition.leader_epoch);
-            assert_ne!(epoch, Some(other.leader_epoch), "one of {delivered:?} is with two members");
+            assert_ne!(epoch, Some(other.leader_epoch), "one of {delivered:?} is held by two members");
         }
         delivered
     }
@@ -184,13 +200,15 @@ impl Clients<'_> {
             } else {
                 cluster.machine(node).disk.set_capacity_bytes(None);
                 cluster.start(node);
-                cluster.until("serves", async |cluster| cluster.look(node).await.is_some()).await;
+                cluster
+                    .until("the node is serving", async |cluster| cluster.look(node).await.is_some())
+                    .await;
             }
         }
         self.is_producing.set(false);
         cluster.pass(6_000).await;
         cluster
-            .until("worked off", async |cluster| {
+            .until("the group's lag is zero", async |cluster| {
                 cluster.start_and_lag().await.is_some_and(|(_, lag)| lag == 0)
             })
             .await;
@@ -208,7 +226,8 @@ impl Cluster {
         Some((described.start_offset, described.lag))
     }
 
-    /// An empty group that begins behind the topic's first record; gives the ids of that topic and of the dead letters'.
+    /// Starts the nodes and creates an empty share group whose start offset is after the topic's first
+    /// record. Returns the ids of that topic and of the dead-letter topic.
     pub(super) async fn begin_queue(&mut self, nodes: &[i32]) -> (Uuid, Uuid) {
         let topic = self.begin(nodes).await;
         let others_first: Vec<_> = nodes.iter().copied().rev().collect();
@@ -217,7 +236,7 @@ impl Cluster {
         self.ask(1, &setting(OF_GROUP, "g", "errors.deadletterqueue.topic.name", "dlq.t")).await;
         assert_eq!(self.ask(1, &share_version(2)).await.unwrap().error_code, 0);
         self.send(1, topic, "before").await;
-        self.until("has a start", async |cluster| {
+        self.until("the group has a start offset", async |cluster| {
             let node = cluster.coordinator().await.unwrap();
             cluster.ask(node, &heartbeat(0)).await;
             cluster.ask(node, &heartbeat(-1)).await;
@@ -231,20 +250,22 @@ impl Cluster {
 
 async fn history(cluster: &mut Cluster, seed: u64, nodes: &[i32]) {
     let (topic, letters) = cluster.begin_queue(nodes).await;
-    let (host, draw) = (cluster.client.clone(), Draw::new(seed).into());
+    let host = cluster.client.clone();
+    let draw = Draw::new(seed).into();
     let clients = Clients { host, nodes, topic, draw, ledger: RefCell::default(), is_producing: true.into() };
     let working =
         async { tokio::join!(clients.produce(), join_all((0..3).map(|worker| clients.work(worker)))) };
     tokio::select! { biased;
         () = Box::pin(clients.cause_faults(cluster)) => {}
-        _ = Box::pin(working) => unreachable!("members go on"),
+        _ = Box::pin(working) => unreachable!("the members never stop"),
     }
     let Ledger { produced, said, .. } = clients.ledger.take();
     let mut given_up = BTreeSet::new();
     for node in nodes {
         let fetched = cluster.ask(*node, &fetch(letters, 0)).await.unwrap();
         for (_, values) in contents(&fetched.responses[0].partitions[0].records) {
-            let (offset, count) = (values[3].parse().unwrap(), values[5].parse());
+            let offset = values[3].parse().unwrap();
+            let count = values[5].parse();
             assert!(count == Ok(DELIVERY_LIMIT) || said.contains(&(offset, REJECT)), "{values:?}");
             given_up.insert(offset);
         }
@@ -252,7 +273,7 @@ async fn history(cluster: &mut Cluster, seed: u64, nodes: &[i32]) {
     let skipped =
         produced.iter().find(|offset| !said.contains(&(**offset, ACCEPT)) && !given_up.contains(offset));
     assert_eq!(skipped, None);
-    assert!(produced.len() >= 10, "so few records prove little");
+    assert!(produced.len() >= 10, "too few records were produced for a meaningful test");
     println!("{} records, {} dead letters", produced.len(), given_up.len());
 }
 
@@ -266,22 +287,22 @@ fn histories(count: u64, nodes: &[i32], more: &[&str]) {
 }
 
 #[test]
-fn one_node_loses_and_repeats_nothing_of_a_queue() {
+fn share_group_on_one_node_neither_loses_nor_repeats_records() {
     histories(8, &[1], &[]);
 }
 
 #[test]
-fn three_nodes_lose_and_repeat_nothing_of_a_queue() {
+fn share_group_on_three_nodes_neither_loses_nor_repeats_records() {
     histories(3, &NODES, &[STATIC]);
 }
 
 #[test]
-fn offsets_are_altered_and_deleted_with_log_group_and_state_on_three_brokers() {
+fn offsets_are_altered_and_deleted_when_leader_and_coordinators_are_on_different_brokers() {
     run(1, &[STATIC], async |cluster| {
         cluster.start_all();
         for (topic, node) in [("__consumer_offsets", 2), ("__share_group_state", 3)] {
             cluster
-                .until("created", async |cluster| {
+                .until("the internal topic is created", async |cluster| {
                     cluster
                         .ask(1, &creation(topic, &[node]))
                         .await
@@ -294,8 +315,10 @@ fn offsets_are_altered_and_deleted_with_log_group_and_state_on_three_brokers() {
         assert_eq!(cluster.start_and_lag().await, Some((0, 1)));
         let request = Session { member: "m".to_owned(), topic, epoch: 0 }.fetch(1, 0);
         assert_eq!(acquired(&cluster.ask(1, &request).await.unwrap()), [(0, 0, 1)]);
-        // A session that has outlived its member, with nothing to write, learns of an alteration too.
-        let (host, caller) = (cluster.client.clone(), Caller::plain("member".to_owned()));
+        // An altered offset also takes effect in a session that has outlived its member and has no state to
+        // write.
+        let host = cluster.client.clone();
+        let caller = Caller::plain("member".to_owned());
         let mut session = Session { member: "stays".to_owned(), topic, epoch: 0 };
         let mut peer = Peer::connect(&host, &name(1), 9092, &caller).await.ok().unwrap();
         for count in [2, 1] {

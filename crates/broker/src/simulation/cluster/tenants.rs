@@ -1,4 +1,4 @@
-//! Quotas and sessions that end, among several nodes.
+//! Tests quotas and SASL session expiry in a cluster of several nodes.
 
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
@@ -10,7 +10,7 @@ use super::{STATIC, run};
 use crate::simulation::quotas::quota;
 
 #[test]
-fn l5_l7_s10_replicas_are_exempt_partitions_count_for_the_cluster_and_nodes_log_in_again() {
+fn replicas_are_exempt_from_quotas_mutation_quota_is_cluster_wide_and_nodes_reauthenticate() {
     let jaas = format!(
         "listener.name.controller.plain.sasl.jaas.config={PLAIN_MODULE} required username=n password=p user_n=p;"
     );
@@ -40,7 +40,7 @@ fn l5_l7_s10_replicas_are_exempt_partitions_count_for_the_cluster_and_nodes_log_
             (ErrorCode::of(refused.topics[0].error_code), refused.throttle_time_ms / 100_000),
             (ErrorCode::ThrottlingQuotaExceeded, 9)
         );
-        // Without any controller, so it is the broker that refuses (D1).
+        // No controller is available, so the rejection must come from the broker itself.
         [2, 3].into_iter().for_each(|node| cluster.kill(node));
         cluster.pass(10_000).await;
         let token = cluster.ask(1, &CreateDelegationTokenRequest::default()).await.unwrap();

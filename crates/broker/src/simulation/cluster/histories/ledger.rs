@@ -1,4 +1,5 @@
-//! What the clients of a history were promised, and the checks of what they read against it.
+//! Records the guarantees given to the clients of a simulation run, and checks the data that they read
+//! against those guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,8 @@ pub(super) struct Record {
     pub(super) value: String,
 }
 
-/// The records of a fetch response that a consumer hands to its application, and the offset to fetch next.
+/// Returns the records of a fetch response that a consumer would pass to its application, and the next offset
+/// to fetch.
 pub(super) fn records_of(fetched: &PartitionData) -> (Vec<Record>, Option<i64>) {
     let Some(bytes) = fetched.records.as_ref().and_then(Records::as_inline) else {
         return (Vec::new(), None);
@@ -25,7 +27,8 @@ pub(super) fn records_of(fetched: &PartitionData) -> (Vec<Record>, Option<i64>) 
     let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap();
     let mut aborted = fetched.aborted_transactions.clone().unwrap_or_default();
     let mut aborting = BTreeSet::new();
-    let (mut records, mut next) = (Vec::new(), None);
+    let mut records = Vec::new();
+    let mut next = None;
     for scanned in scan_batches(bytes) {
         let Ok(Scanned::Batch(batch)) = scanned else { break };
         let header = &batch.header;
@@ -46,29 +49,31 @@ pub(super) fn records_of(fetched: &PartitionData) -> (Vec<Record>, Option<i64>) 
     (records, next)
 }
 
-/// The promises about the plain topic: a record that was acknowledged with `acks=all`, or that a consumer has read,
-/// stays at its offset until it is deleted.
+/// The guarantees for the plain topic: a record that was acknowledged with `acks=all`, or that a consumer has
+/// read, stays at its offset until it is deleted.
 #[derive(Default)]
 pub(super) struct LogPromises {
     values: BTreeMap<i64, String>,
-    /// The highest offset that a DeleteRecords request has named.
+    /// The highest offset in any DeleteRecords request.
     deleted_below: i64,
     deletions: u64,
-    /// An unclean election starts a new era and voids the promises of the previous one.
+    /// An unclean election starts a new generation and voids the guarantees of the previous one.
     era: u64,
-    /// True while an unclean election may be under way.
+    /// Whether an unclean election may be in progress.
     is_suspended: bool,
 }
 
 impl LogPromises {
-    /// A client notes this before a request. The response counts only if the era is still the same.
+    /// Returns the current generation, or `None` while the guarantees are suspended. A client reads it before
+    /// sending a request, and the response counts only if the generation is unchanged.
     pub(super) fn era(&self) -> Option<u64> {
         (!self.is_suspended).then_some(self.era)
     }
 
     pub(super) fn suspend(&mut self) {
         self.values.clear();
-        (self.era, self.is_suspended) = (self.era + 1, true);
+        self.era += 1;
+        self.is_suspended = true;
     }
 
     pub(super) fn resume(&mut self) {
@@ -80,7 +85,8 @@ impl LogPromises {
         self.deletions += 1;
     }
 
-    /// Records an acknowledged write. No earlier deletion covers it, even if an unclean election has reused its offset.
+    /// Records an acknowledged write. Earlier deletions do not apply to it, even if an unclean election has
+    /// caused its offset to be reused.
     pub(super) fn acknowledge(&mut self, offset: i64, value: &str, deletions_before: u64) {
         if deletions_before == self.deletions {
             self.deleted_below = self.deleted_below.min(offset);
@@ -88,7 +94,7 @@ impl LogPromises {
         self.promise(offset, value);
     }
 
-    /// The number of DeleteRecords requests so far.
+    /// Returns the number of DeleteRecords requests so far.
     pub(super) fn deletions(&self) -> u64 {
         self.deletions
     }
@@ -98,7 +104,7 @@ impl LogPromises {
         assert_eq!(promised, value, "two different records were committed at offset {offset}");
     }
 
-    /// Checks the response to a fetch from `offset`, and treats its records as promised from now on.
+    /// Checks the response to a fetch from `offset`. Its records are guaranteed from then on.
     pub(super) fn check_fetch(&mut self, offset: i64, fetched: &PartitionData) {
         let first_kept = self.values.range(self.deleted_below..).next().map(|(offset, _)| *offset);
         assert!(
@@ -117,7 +123,7 @@ impl LogPromises {
         }
     }
 
-    /// The offset after the last promised record that was not deleted.
+    /// Returns the offset after the last guaranteed record that has not been deleted.
     pub(super) fn end(&self) -> i64 {
         self.values.range(self.deleted_below..).next_back().map_or(0, |(offset, _)| offset + 1)
     }
@@ -128,7 +134,7 @@ impl LogPromises {
 pub(super) enum Outcome {
     /// The abort was acknowledged, or no commit was ever requested.
     Aborted,
-    /// A commit was requested, and no response has settled it.
+    /// A commit was requested, but no response has confirmed the outcome.
     Unknown,
     Committed,
 }
@@ -136,9 +142,9 @@ pub(super) enum Outcome {
 #[derive(Default)]
 pub(super) struct Ledger {
     pub(super) log: LogPromises,
-    /// The last record of each key of the compacted topic that was acknowledged with `acks=all`.
+    /// For each key of the compacted topic, the last record that was acknowledged with `acks=all`.
     pub(super) latest_by_key: BTreeMap<String, Record>,
-    /// The outcomes of each producer's transactions, indexed by their number.
+    /// The outcomes of each producer's transactions, indexed by transaction number.
     pub(super) transactions: BTreeMap<Level, Vec<Outcome>>,
     /// The last offset that the group member committed successfully.
     pub(super) committed_offset: Option<i64>,
@@ -165,7 +171,7 @@ impl Ledger {
         }
     }
 
-    /// Compaction may replace an acknowledged value only by a later one of the same key.
+    /// Checks that compaction has replaced an acknowledged value only with a later value of the same key.
     pub(super) fn check_compacted(&self, records: &[Record]) {
         for (key, promised) in &self.latest_by_key {
             let latest = records.iter().rfind(|record| record.key == *key);
@@ -174,7 +180,8 @@ impl Ledger {
         }
     }
 
-    /// An application that resumed from a stable offset before its last commit would process records twice.
+    /// Checks that the stable offset is not before the last committed one. An application that resumed from
+    /// such an offset would process records twice.
     pub(super) fn check_resume_offset(&self, level: Level, offset: i64) {
         let outcomes = self.transactions.get(&level).map_or(&[][..], Vec::as_slice);
         let committed = outcomes.iter().rposition(|outcome| *outcome == Outcome::Committed);
@@ -182,8 +189,8 @@ impl Ledger {
         assert!(is_current, "{level:?} has committed offset {committed:?}, but would resume from {offset}");
     }
 
-    /// Checks what `read_committed` consumers get from the two partitions that every transaction writes to, and the
-    /// offset that the transactions committed. Each transaction commits its own number as the offset.
+    /// Checks what `read_committed` consumers read from the two partitions that every transaction writes to,
+    /// and the offset that the transactions committed. Each transaction commits its own number as the offset.
     pub(super) fn check_transactions(&self, level: Level, partitions: &[Vec<Record>; 2], offset: i64) {
         let numbers = partitions.each_ref().map(|records| {
             let own = records.iter().filter(|record| record.key == format!("{level:?}"));
@@ -199,10 +206,14 @@ impl Ledger {
             };
             assert!(
                 is_right,
-                "transaction {number} of {level:?} is {outcome:?}, and is read {counts:?} times"
+                "transaction {number} of {level:?} is {outcome:?}, but its records were read \
+                 {counts:?} times"
             );
         }
         let expected = visible.last().map_or(-1, |number| *number as i64);
-        assert_eq!(offset, expected, "the offset of {level:?} is not that of its last committed transaction");
+        assert_eq!(
+            offset, expected,
+            "the committed offset of {level:?} does not match its last committed transaction"
+        );
     }
 }

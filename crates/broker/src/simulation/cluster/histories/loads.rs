@@ -1,4 +1,5 @@
-//! The clients of a history. Each runs until its first error, looks up the cluster again and continues.
+//! The client workloads of a simulation run. Each runs until its first error, then refreshes its metadata and
+//! continues.
 
 use klamm_host::sim::WALL_START_MS;
 use klamm_protocol::records::BatchBuilder;
@@ -19,13 +20,13 @@ const ACKS_LEADER: i16 = 1;
 pub(super) enum Load {
     /// Writes to the plain topic with `acks=all`.
     DurableProducer,
-    /// Writes to the plain topic with `acks=1`, which leaves uncommitted tails on leaders that are cut off.
+    /// Writes to the plain topic with `acks=1`, which leaves uncommitted records on isolated leaders.
     HastyProducer,
-    /// Follows the plain topic, and now and then reads older records again.
+    /// Reads the end of the plain topic, and occasionally rereads older records.
     Consumer,
     /// Lists offsets, as a lag monitor does.
     Monitor,
-    /// Overwrites a few keys of the compacted topic with either level of acknowledgement.
+    /// Overwrites a few keys of the compacted topic, with `acks=all` or `acks=1` at random.
     KeyedProducer,
     /// A member of a consumer group that commits offsets.
     GroupMember,
@@ -34,7 +35,7 @@ pub(super) enum Load {
 
 impl Clients {
     pub(super) async fn run(&self, load: Load) {
-        // Makes values unique and offsets increase across attempts.
+        // The counter keeps values unique and committed offsets increasing across attempts.
         let mut counter = 0;
         loop {
             self.pause(400).await;
@@ -88,7 +89,8 @@ impl Clients {
     async fn consume(&self) -> Option<()> {
         let era = self.ledger.borrow().log.era()?;
         let partition = self.locate(PLAIN_TOPIC, 0).await?;
-        // ListOffsets may refuse to answer after an election, but a consumer that has a position does not need it.
+        // ListOffsets may fail after an election, so start from a known position, as a running consumer
+        // would.
         let mut position = (self.ledger.borrow().log.end() - 1).max(0);
         let mut high_watermark = 0;
         loop {
@@ -107,7 +109,8 @@ impl Clients {
             }
             assert!(
                 fetched.high_watermark >= high_watermark,
-                "the high watermark fell from {high_watermark} to {} under one leader: {partition:?}",
+                "the high watermark decreased from {high_watermark} to {} under the same leader: \
+                 {partition:?}",
                 fetched.high_watermark
             );
             high_watermark = fetched.high_watermark;
@@ -130,7 +133,8 @@ impl Clients {
         let partition = self.locate(COMPACTED_TOPIC, 0).await?;
         loop {
             *counter += 1;
-            let (key, value) = (format!("key-{}", self.below(5)), counter.to_string());
+            let key = format!("key-{}", self.below(5));
+            let value = counter.to_string();
             let acks = self.pick(&[ACKS_ALL, ACKS_LEADER]);
             let offset = self.send(&partition, acks, &key, std::slice::from_ref(&value)).await?;
             if acks == ACKS_ALL {
@@ -150,7 +154,8 @@ impl Clients {
         });
         loop {
             let response = self.ask(coordinator, &heartbeat, 1).await.filter(|it| it.error_code == 0)?;
-            (heartbeat.member_epoch, heartbeat.topic_partitions) = (response.member_epoch, None);
+            heartbeat.member_epoch = response.member_epoch;
+            heartbeat.topic_partitions = None;
             *counter += 1;
             let request = message!(offset_commit::OffsetCommitRequest {
                 group_id = GROUP.into(), member_id = "member".into(),

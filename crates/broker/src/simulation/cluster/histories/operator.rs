@@ -1,4 +1,5 @@
-//! The operator of a history: sets the cluster up, sends administrative requests, and repairs it after faults.
+//! The operator of a simulation run. It sets up the cluster, sends administrative requests, and repairs the
+//! cluster after faults.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::simulation::cluster::{CALM_MS_MAX, Cluster, NODES, Phase};
 use crate::simulation::share::message;
 
 const POLL_MS: u64 = 200;
-/// Longer than it takes a leader to notice a follower that has stopped fetching.
+/// Longer than a leader needs to detect that a follower has stopped fetching.
 const SETTLE_MS: u64 = 7_000;
 
 #[derive(Clone, Copy)]
@@ -28,7 +29,8 @@ pub(super) struct Operator<'a> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) clients: &'a Clients,
     pub(super) plan: &'a Plan,
-    /// Nodes on which a flush may have failed. A directory stays offline after that until its node restarts.
+    /// Nodes on which a flush may have failed. After a failed flush, the log directory stays offline until
+    /// its node restarts.
     pub(super) nodes_to_restart: BTreeSet<i32>,
 }
 
@@ -41,12 +43,12 @@ impl<'a> Operator<'a> {
         tracing::warn!("at {} ms: {event}", self.clients.host.mono().0);
     }
 
-    /// Lets a random time between the two bounds pass.
+    /// Lets the cluster run for a random time between the two bounds.
     pub(super) async fn pass(&mut self, ms_min: u64, ms_max: u64) {
         self.cluster.pass(ms_min + self.clients.below(ms_max - ms_min + 1)).await;
     }
 
-    /// Waits until `holds`, and returns false if `ms_max` pass first.
+    /// Waits until `condition` holds. Returns false if it does not hold within `ms_max`.
     pub(super) async fn wait(&mut self, ms_max: u64, mut holds: impl AsyncFnMut(&mut Self) -> bool) -> bool {
         let began = self.clients.host.mono();
         while !holds(self).await {
@@ -58,7 +60,7 @@ impl<'a> Operator<'a> {
         true
     }
 
-    /// Waits until `holds`, which must happen.
+    /// Waits until `condition` holds. On a timeout, prints the state of the cluster and panics.
     pub(super) async fn expect(&mut self, what: &str, holds: impl AsyncFnMut(&mut Self) -> bool) {
         if self.wait(CALM_MS_MAX, holds).await {
             return;
@@ -72,7 +74,7 @@ impl<'a> Operator<'a> {
         panic!("timed out waiting until {what}");
     }
 
-    /// A random broker that is in service.
+    /// Returns a random broker that is in service.
     fn any_broker(&mut self) -> Option<i32> {
         let serving: Vec<_> =
             NODES.into_iter().filter(|node| self.cluster.machine(*node).presence.is_serving()).collect();
@@ -88,13 +90,14 @@ impl<'a> Operator<'a> {
         self.cluster.during(self.clients.partitions(node)).await.unwrap_or_default()
     }
 
-    /// All partitions according to a random broker, or none if no broker answers.
+    /// Returns all partitions according to a random broker, or an empty list if it does not respond or no
+    /// broker is in service.
     pub(super) async fn partitions(&mut self) -> Vec<PartitionState> {
         let Some(node) = self.any_broker() else { return Vec::new() };
         self.partitions_at(node).await
     }
 
-    /// The current state of a partition according to a random broker.
+    /// Returns the current state of a partition according to a random broker.
     pub(super) async fn look_up(&mut self, topic: &str, index: i32) -> Option<PartitionState> {
         self.partitions().await.into_iter().find(|it| it.topic == topic && it.index == index)
     }
@@ -109,7 +112,7 @@ impl<'a> Operator<'a> {
 
     pub(super) async fn set_up(&mut self) {
         self.cluster.start_all();
-        self.expect("all nodes serve", async |this| {
+        self.expect("all nodes are synced", async |this| {
             NODES.into_iter().all(|node| this.cluster.is_synced(node))
         })
         .await;
@@ -179,7 +182,7 @@ impl<'a> Operator<'a> {
         self.cluster.ask(node, &request).await;
     }
 
-    /// Deletes the records of the plain topic below a random offset from `offset_min` on.
+    /// Deletes the records of the plain topic below a random offset that is at least `offset_min`.
     pub(super) async fn delete_records(&mut self, offset_min: i64) -> Option<()> {
         let partition = self.look_up(PLAIN_TOPIC, 0).await.filter(|it| it.leader >= 0)?;
         let (start, end) = self.cluster.during(self.clients.offsets(&partition)).await?;
@@ -193,13 +196,14 @@ impl<'a> Operator<'a> {
         self.cluster.during(self.clients.ask(partition.leader, &request, 2)).await.map(drop)
     }
 
-    /// Cuts a node's power. Without flushes that would lose records, so the process is only killed then.
+    /// Cuts a node's power. If the plan does not flush, a power cut would lose records, so this only kills
+    /// the process.
     pub(super) fn cut_power(&mut self, node: i32) {
         self.log(format_args!("cutting the power of node {node}"));
         if self.plan.is_flushed { self.cluster.cut_power(node) } else { self.cluster.kill(node) }
     }
 
-    /// Asks a node to stop, and kills it if it takes too long, as a service manager does.
+    /// Sends SIGTERM to a node and kills it if it takes too long to stop, as a service manager does.
     pub(super) async fn stop_cleanly(&mut self, node: i32) {
         self.log(format_args!("stopping node {node}"));
         self.cluster.terminate(node);
@@ -207,7 +211,7 @@ impl<'a> Operator<'a> {
         self.cluster.kill(node);
     }
 
-    /// Ends a node's process in a random way.
+    /// Stops a node's process in a randomly chosen way.
     pub(super) async fn stop(&mut self, node: i32) {
         match self.clients.below(4) {
             0 => self.cut_power(node),
@@ -219,7 +223,8 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Starts a node, and waits for a while for it to serve. It cannot without a majority of the controllers.
+    /// Starts a node and waits a limited time for it to serve. It cannot serve without a majority of the
+    /// controllers.
     pub(super) async fn start(&mut self, node: i32) {
         self.log(format_args!("starting node {node}"));
         self.cluster.start(node);
@@ -249,7 +254,7 @@ impl<'a> Operator<'a> {
         self.plan.topology == Topology::DedicatedController || self.cluster.has_voters(&NODES).await
     }
 
-    /// Ends all faults, and waits until all nodes serve and all replicas are in sync.
+    /// Ends all faults, and waits until all nodes are serving and all replicas are in sync.
     pub(super) async fn settle(&mut self) {
         self.log(format_args!("repairing everything"));
         self.heal();

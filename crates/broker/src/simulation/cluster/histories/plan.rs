@@ -1,7 +1,7 @@
-//! What a seed decides before a history begins.
+//! The parameters of a simulation run, which its seed determines before the run starts.
 //!
-//! Each history uses only a few kinds of faults and clients. Rare sequences are far more likely that way than with all
-//! kinds mixed evenly.
+//! Each run uses only a few kinds of faults and clients. This makes rare sequences far more likely than an
+//! even mix of all kinds would.
 
 use klamm_log::disk::Draw;
 
@@ -13,7 +13,7 @@ use crate::simulation::transactional_client::Level;
 
 pub(super) const LOG_DIRS: [&str; 2] = ["/a", "/b"];
 
-/// Short intervals let a history of minutes reach what takes hours with the defaults.
+/// With these short intervals, a run of a few minutes reaches states that take hours with the defaults.
 const SETTINGS: [&str; 15] = [
     "log.dirs=/a,/b",
     "metadata.log.dir=/metadata",
@@ -44,9 +44,9 @@ pub(super) struct Plan {
     pub(super) topology: Topology,
     pub(super) replication_factor: usize,
     pub(super) min_isr: usize,
-    /// Whether eligible leader replicas are enabled. Clusters that come from Kafka 3 lack them.
+    /// Whether eligible leader replicas are enabled. Clusters migrated from Kafka 3 do not have them.
     pub(super) has_elr: bool,
-    /// False for `klamm.durability=page_cache`, which makes no promise for power cuts.
+    /// False for `klamm.durability=page_cache`, which gives no guarantee in a power cut.
     pub(super) is_flushed: bool,
     pub(super) loads: Vec<Load>,
     pub(super) faults: Vec<Fault>,
@@ -57,7 +57,7 @@ fn pick<T: Copy>(draw: &mut Draw, choices: &[T]) -> T {
     choices[draw.below(choices.len() as u64) as usize]
 }
 
-/// About one in `rarity` of `choices`.
+/// Returns a random subset with about one in `rarity` of `choices`.
 fn sample<T: Copy>(draw: &mut Draw, rarity: u64, choices: &[T]) -> Vec<T> {
     choices.iter().copied().filter(|_| draw.below(rarity) == 0).collect()
 }

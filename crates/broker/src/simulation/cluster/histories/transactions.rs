@@ -27,7 +27,8 @@ const RETRIABLE: [ErrorCode; 10] = [
     ErrorCode::UnknownTopicOrPartition,
 ];
 
-/// The transactional id of the producer of this protocol version, which is also the name of its group.
+/// Returns the transactional id of the producer for this transaction protocol version. Its group has the same
+/// name.
 pub(super) fn id_of(level: Level) -> &'static str {
     match level {
         Level::One => "version-1",
@@ -35,7 +36,7 @@ pub(super) fn id_of(level: Level) -> &'static str {
     }
 }
 
-/// A producer from one InitProducerId to its first fatal error.
+/// A producer session, which lasts from one InitProducerId request to the first fatal error.
 pub(super) struct Producer<'a> {
     clients: &'a Clients,
     level: Level,
@@ -57,14 +58,15 @@ impl Clients {
         None
     }
 
-    /// Starts a producer, which also ends any transaction that its predecessor left open.
+    /// Starts a producer. This also ends any transaction that the previous producer left open.
     pub(super) async fn init_producer(&self, level: Level) -> Option<Producer<'_>> {
         let request = message!(init_producer_id::InitProducerIdRequest {
             transactional_id = Some(id_of(level).into()), transaction_timeout_ms = 60_000
         });
         let coordinator = self.coordinator(TRANSACTION_COORDINATOR, id_of(level)).await?;
         let response = self.ask(coordinator, &request, 4).await.filter(|it| it.error_code == 0)?;
-        let (id, epoch) = (response.producer_id, response.producer_epoch);
+        let id = response.producer_id;
+        let epoch = response.producer_epoch;
         Some(Producer { clients: self, level, id, epoch, sequences: [0, 0] })
     }
 
@@ -125,7 +127,8 @@ impl Producer<'_> {
     }
 
     async fn add_partitions_and_group(&self) -> Option<()> {
-        let (clients, id) = (self.clients, id_of(self.level));
+        let clients = self.clients;
+        let id = id_of(self.level);
         let partitions = message!(add_partitions_to_txn::AddPartitionsToTxnRequest {
             v3_and_below_transactional_id = id.into(), v3_and_below_producer_id = self.id,
             v3_and_below_producer_epoch = self.epoch,
@@ -149,7 +152,8 @@ impl Producer<'_> {
         let mut builder = BatchBuilder::new()
             .producer(ProducerId(self.id), ProducerEpoch(self.epoch), sequence)
             .transactional();
-        let (key, value) = (format!("{:?}", self.level), number.to_string());
+        let key = format!("{:?}", self.level);
+        let value = number.to_string();
         builder.push(WALL_START_MS, Some(key.as_bytes()), Some(value.as_bytes()), &[]);
         let mut request = produce_request(TRANSACTIONAL_TOPIC, index, builder.build());
         request.transactional_id = Some(id_of(self.level).into());

@@ -1,4 +1,4 @@
-//! The checks at the end of a history, when all faults are over.
+//! The checks at the end of a simulation run, after all faults have ended.
 
 use super::clients::PartitionState;
 use super::ledger::{Record, records_of};
@@ -26,7 +26,7 @@ impl Operator<'_> {
         [Level::One, Level::Two].into_iter().filter(is_used).collect()
     }
 
-    /// Restarts each broker, makes it the leader of all its partitions, and reads everything.
+    /// Restarts each broker in turn, makes it the leader of all its partitions, and reads all of the data.
     pub(super) async fn check_every_replica(&mut self) {
         for level in self.transaction_levels() {
             self.expect("the last transaction ends", async |this| {
@@ -60,8 +60,8 @@ impl Operator<'_> {
 
     async fn check_promises(&mut self) {
         let plain = self.read(PLAIN_TOPIC, 0).await;
-        let (end, promised_end) =
-            (plain.last().map_or(0, |it| it.offset + 1), self.clients.ledger.borrow().log.end());
+        let end = plain.last().map_or(0, |it| it.offset + 1);
+        let promised_end = self.clients.ledger.borrow().log.end();
         assert!(
             end >= promised_end,
             "the log ends at {end}, but records up to {promised_end} were committed"
@@ -91,7 +91,7 @@ impl Operator<'_> {
         offset.unwrap()
     }
 
-    /// All committed records of a partition. A transaction that never ends makes this fail.
+    /// Reads all committed records of a partition. Fails if a transaction never ends.
     async fn read(&mut self, topic: &str, index: i32) -> Vec<Record> {
         let mut records = None;
         self.expect(&format!("{topic}-{index} can be read to its end"), async |this| {
