@@ -1,5 +1,5 @@
-//! Topics that are deleted and made again under their name, while something of the earlier one is still going on: none of
-//! it may reach the later one, nor take a directory offline.
+//! Tests of topics that are deleted and recreated under the same name while an operation on the old topic is
+//! still in progress. That operation must neither affect the new topic nor take a directory offline.
 
 use std::path::Path;
 
@@ -35,11 +35,12 @@ fn delete_records(partitions: &[(&str, i64)]) -> DeleteRecordsRequest {
     }
 }
 
-/// What has the name of a partition of `t`, whatever its mark.
+/// Returns the paths of all directories of `t-0`, including those with a suffix such as `-future` or
+/// `-stray`.
 fn names(disk: &MemoryDisk) -> Vec<String> {
     let mut found = Vec::new();
     for dir in ["/a", "/b"] {
-        let entries = disk.list_dir(Path::new(dir)).expect("is there");
+        let entries = disk.list_dir(Path::new(dir)).expect("the directory exists");
         let of_topic = entries.into_iter().filter(|entry| entry.name.starts_with("t-0"));
         found.extend(of_topic.map(|entry| format!("{dir}/{}", entry.name)));
     }
@@ -47,7 +48,7 @@ fn names(disk: &MemoryDisk) -> Vec<String> {
 }
 
 #[test]
-fn a_topic_that_is_deleted_at_any_moment_of_a_move_is_gone_and_a_later_one_is_left_alone() {
+fn deleting_a_topic_during_a_move_removes_it_and_does_not_affect_its_successor() {
     for seed in 0..60 {
         let disk = Arc::new(MemoryDisk::default());
         let seen = disk.clone();
@@ -78,13 +79,13 @@ fn a_topic_that_is_deleted_at_any_moment_of_a_move_is_gone_and_a_later_one_is_le
 }
 
 #[test]
-fn a_slow_checkpoint_gives_no_later_topic_the_log_start_of_its_namesake() {
+fn a_slow_checkpoint_does_not_apply_the_old_log_start_offset_to_a_recreated_topic() {
     let disk = Arc::new(MemoryDisk::default());
     let slow = disk.clone();
     sim::run_interleaved(1, disk.clone(), |host| async move {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
-        // One in each directory.
+        // The two topics are placed in different directories.
         client.create_topic("other", 1).await;
         client.create_topic("t", 1).await;
         for _ in 0..10 {
@@ -99,7 +100,7 @@ fn a_slow_checkpoint_gives_no_later_topic_the_log_start_of_its_namesake() {
         client.create_topic("t", 1).await;
         assert_eq!(names(&slow).first().map(String::as_str), Some("/b/t-0"));
         assert!(produce(&mut client, "new").await);
-        deleting.receive().await.expect("answered");
+        deleting.receive().await.expect("receives a response");
     });
     sim::run_on(2, disk, |host| async move {
         let running = start_on(&host).await;
@@ -109,7 +110,7 @@ fn a_slow_checkpoint_gives_no_later_topic_the_log_start_of_its_namesake() {
 }
 
 #[test]
-fn a_disk_that_comes_back_with_an_earlier_topic_of_the_name_leaves_the_later_one_alone() {
+fn a_returning_disk_with_the_old_topic_does_not_affect_the_recreated_topic() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start_on(&host).await;
@@ -119,7 +120,7 @@ fn a_disk_that_comes_back_with_an_earlier_topic_of_the_name_leaves_the_later_one
         assert!(produce(&mut client, "old").await);
     });
     assert_eq!(names(&disk), ["/b/t-0"]);
-    // Something else has its name: nothing can be read there.
+    // Replace the directory with a regular file, so that it cannot be read.
     disk.rename(Path::new("/b"), Path::new("/away")).unwrap();
     disk.open(Path::new("/b"), OpenMode::Create).unwrap();
     sim::run_on(2, disk.clone(), |host| async move {
@@ -140,9 +141,10 @@ fn a_disk_that_comes_back_with_an_earlier_topic_of_the_name_leaves_the_later_one
     assert!(found[0] == "/a/t-0" && found[1].ends_with("-stray") && found.len() == 2, "{found:?}");
 }
 
-/// The files of checkpoints cannot be written there: a start between the deletion and the later topic finds their old lines.
+/// The checkpoint files cannot be rewritten on a full disk, so a restart between the deletion and the
+/// recreation finds the old topic's entries.
 #[test]
-fn a_full_disk_is_freed_by_a_deletion_and_no_line_of_its_checkpoints_counts_again() {
+fn deleting_a_topic_frees_a_full_disk_and_stale_checkpoint_entries_are_ignored() {
     for has_restart in [false, true] {
         let disk = Arc::new(MemoryDisk::default());
         let full = disk.clone();
@@ -164,7 +166,7 @@ fn a_full_disk_is_freed_by_a_deletion_and_no_line_of_its_checkpoints_counts_agai
                 delete_topic(&mut client, "t").await;
                 wait_ms(&host, 100).await;
                 let left = full.used_bytes_of(Path::new("/a"));
-                assert!(left < before / 2, "{left} of {before} bytes are left");
+                assert!(left < before / 2, "{left} of {before} bytes are still in use");
                 full.set_capacity_bytes_of(Path::new("/a"), None);
                 if !has_restart {
                     client.create_topic("t", 1).await;

@@ -1,4 +1,4 @@
-//! Requests as clients rarely send them, answered as Kafka 4.4.0 answers them.
+//! Tests that unusual requests get the same responses as from Kafka 4.4.0.
 
 use klamm_protocol::messages::alter_configs::{AlterConfigsRequest, AlterConfigsResource};
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
@@ -13,7 +13,7 @@ fn metadata_of(names: &[&str]) -> MetadataRequest {
 }
 
 #[test]
-fn what_is_named_twice_is_answered_once() {
+fn a_duplicate_topic_or_partition_appears_once_in_the_response() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -21,14 +21,14 @@ fn what_is_named_twice_is_answered_once() {
         client.call(&produce_request("t", 0, batch(&["a", "b"])), 9).await;
         assert_eq!(client.call(&metadata_of(&["t", "t"]), 9).await.topics.len(), 1);
 
-        // By the last entry, whether or not the first could be answered.
+        // Fetch uses the last entry for a partition, whether or not the first one is valid.
         let mut fetch = fetch_request("t", 0, 9, 0);
         fetch.topics.extend(fetch_request("t", 0, 1, 0).topics);
         let fetched = client.call(&fetch, 11).await;
         assert_eq!((fetched.responses.len(), fetched.responses[0].partitions.len()), (1, 1));
         assert_eq!(fetched.responses[0].partitions[0].error_code, 0);
 
-        // Nobody can tell which offset was meant.
+        // ListOffsets rejects a duplicate partition, because the requested offset is ambiguous.
         let partition = |partition_index, timestamp| ListOffsetsPartition {
             partition_index,
             timestamp,
@@ -47,9 +47,10 @@ fn what_is_named_twice_is_answered_once() {
     });
 }
 
-/// Clients try the one error again; the cause is for whoever reads the log.
+/// Clients retry `UNKNOWN_TOPIC_OR_PARTITION`. The reason why an automatic creation failed appears only in
+/// the broker's log.
 #[test]
-fn a_topic_that_is_asked_for_is_created_or_stays_unknown() {
+fn a_topic_in_a_metadata_request_is_auto_created_or_reported_as_unknown() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -60,12 +61,16 @@ fn a_topic_that_is_asked_for_is_created_or_stays_unknown() {
             assert_eq!(topics.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), expected);
         }
         let offsets = client.call(&metadata_of(&["__consumer_offsets"]), 9).await.topics.remove(0);
-        assert_eq!(offsets.partitions.len(), 50, "as the coordinator makes it");
+        assert_eq!(
+            offsets.partitions.len(),
+            50,
+            "the topic should be created with the coordinator's settings"
+        );
     });
 }
 
 #[test]
-fn messages_come_with_errors_alone_and_name_the_wrong_broker() {
+fn a_success_has_no_error_message_and_altering_another_brokers_config_is_invalid() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -87,7 +92,7 @@ fn messages_come_with_errors_alone_and_name_the_wrong_broker() {
 }
 
 #[test]
-fn a_client_that_means_another_broker_is_sent_back_to_its_bootstrap_servers() {
+fn a_client_that_expects_another_broker_is_told_to_rebootstrap() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);

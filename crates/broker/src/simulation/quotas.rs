@@ -1,4 +1,4 @@
-//! Clients that take no notice of throttle times, in virtual time.
+//! Tests of quotas in virtual time, with clients that ignore throttle times.
 
 use futures_util::future::join_all;
 use klamm_protocol::messages::alter_client_quotas::{
@@ -9,14 +9,14 @@ use super::*;
 use crate::peers::brokers::Brokers;
 use crate::security::Caller;
 
-/// For the default entity of a type; 0 removes it.
+/// Builds a request that sets a quota for the default entity of a type. A value of 0 removes the quota.
 pub(super) fn quota(entity_type: &'static str, key: &'static str, value: f64) -> AlterClientQuotasRequest {
     let entity = vec![RequestEntityData { entity_type: entity_type.into(), entity_name: None }];
     let ops = vec![OpData { key: key.into(), value, remove: value == 0.0 }];
     AlterClientQuotasRequest { entries: vec![RequestEntryData { entity, ops }], validate_only: false }
 }
 
-/// With the topic `t`, and connections that are idle after 3 s.
+/// Runs `scenario` under `quota`, with topic `t` and a connection idle timeout of 3 s.
 fn under(quota: AlterClientQuotasRequest, scenario: impl AsyncFnOnce(&SimHost, &dyn Fn() -> Client)) {
     sim::run(1, |host| async move {
         let running = start_with(
@@ -41,10 +41,11 @@ pub(super) fn records(bytes: usize) -> ProduceRequest {
 }
 
 #[test]
-fn l4_the_answer_leaves_at_once_and_the_next_request_waits_without_being_idle() {
+fn a_throttled_response_is_sent_immediately_and_the_next_request_waits_without_idling_out() {
     under(quota("user", "producer_byte_rate", 1e3), async |host, connect| {
-        let (mut client, began) = (connect(), host.mono());
-        // To pass for a replica frees nothing else.
+        let mut client = connect();
+        let began = host.mono();
+        // Posing as a replica in a fetch does not exempt the connection's other requests from the quota.
         client.call(&FetchRequest { replica_id: 7, ..Default::default() }, 11).await;
         assert_eq!(client.call(&records(30_000), 9).await.throttle_time_ms / 1_000, 20);
         assert!(host.mono().since_ms(began) < 1_000);
@@ -55,7 +56,7 @@ fn l4_the_answer_leaves_at_once_and_the_next_request_waits_without_being_idle() 
 }
 
 #[test]
-fn l4_what_a_throttled_producer_sent_before_it_went_is_written() {
+fn requests_that_a_throttled_producer_sent_before_disconnecting_are_written() {
     under(quota("client-id", "producer_byte_rate", 100.0), async |host, connect| {
         let mut client = connect();
         for _ in 0..3 {
@@ -70,9 +71,10 @@ fn l4_what_a_throttled_producer_sent_before_it_went_is_written() {
 }
 
 #[test]
-fn l4_throttled_producers_leave_the_memory_to_others_and_go_on_when_the_quota_changes() {
+fn throttled_producers_do_not_exhaust_request_memory_and_resume_when_the_quota_changes() {
     under(quota("user", "producer_byte_rate", 1.0), async |host, connect| {
-        let (began, mut clients) = (host.mono(), Vec::new());
+        let began = host.mono();
+        let mut clients = Vec::new();
         let frames = [900_000, 20_000]
             .map(|bytes| wire::encode_request(&records(bytes), 9, 1, None).unwrap())
             .concat();
@@ -91,14 +93,15 @@ fn l4_throttled_producers_leave_the_memory_to_others_and_go_on_when_the_quota_ch
 }
 
 #[test]
-fn l5_consumers_share_a_rate_evenly_even_if_one_batch_is_more_than_all_windows_hold() {
+fn consumers_share_a_quota_evenly_even_if_one_batch_exceeds_all_windows() {
     under(quota("user", "consumer_byte_rate", 1e3), async |host, connect| {
         for _ in 0..3 {
             connect().call(&records(20_000), 9).await;
         }
         let end = host.mono().plus_ms(1_200_000);
         let counts = join_all((0..3).map(async |_| {
-            let (mut client, mut count) = (connect(), 0);
+            let mut client = connect();
+            let mut count = 0;
             while host.mono() < end {
                 count += values(&client.call(&fetch_request("t", 0, 0, 0), 11).await).len();
             }
@@ -131,7 +134,7 @@ fn reconnecting_does_not_escape_a_fetch_quota() {
         assert_eq!(
             times.iter().max(),
             Some(&9),
-            "five batches of 20 seconds each, and 10 seconds saved up: {times:?}"
+            "expected five batches of 20 seconds each, less 10 seconds of initial credit: {times:?}"
         );
     });
 }
@@ -152,7 +155,7 @@ fn refunds_do_not_cancel_an_earlier_debt() {
 }
 
 #[test]
-fn a_connection_that_gives_up_its_turn_leaves_no_debt() {
+fn a_connection_that_closes_while_throttled_leaves_no_debt() {
     under(quota("user", "consumer_byte_rate", 1e3), async |host, connect| {
         connect().call(&records(20_000), 9).await;
         let mut throttle_ms = 0;
@@ -165,14 +168,16 @@ fn a_connection_that_gives_up_its_turn_leaves_no_debt() {
 }
 
 #[test]
-fn dead_letters_over_a_quota_hold_up_nothing_that_a_broker_asks_next() {
+fn throttled_dead_letters_do_not_delay_other_inter_broker_requests() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &["listeners=PLAINTEXT://127.0.0.1:9092".to_owned()]).await.unwrap();
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         client.call(&quota("user", "producer_byte_rate", 1e3), 1).await;
-        let (broker, began) = (running.broker(), host.mono());
-        let (image, node) = (broker.image.load_full(), broker.config.node_id);
+        let broker = running.broker();
+        let began = host.mono();
+        let image = broker.image.load_full();
+        let node = broker.config.node_id;
         let brokers =
             Brokers::new(host.clone(), node, "PLAINTEXT".to_owned(), Caller::plain(String::new()), 60_000);
         let letters = ProduceRequest {
@@ -189,7 +194,7 @@ fn dead_letters_over_a_quota_hold_up_nothing_that_a_broker_asks_next() {
 }
 
 #[test]
-fn l7_partitions_are_refused_in_debt_and_old_versions_wait_instead() {
+fn partition_creation_over_the_quota_is_rejected_and_old_versions_are_throttled_instead() {
     under(quota("user", "controller_mutation_rate", 1.0), async |_, connect| {
         let create = async |names: &[&'static str], version| {
             let topics = names.iter().map(|name| CreatableTopic {
@@ -223,9 +228,10 @@ fn l7_partitions_are_refused_in_debt_and_old_versions_wait_instead() {
 }
 
 #[test]
-fn l8_an_address_gets_its_rate_of_connections() {
+fn connections_from_an_ip_address_are_limited_to_its_creation_rate() {
     under(quota("ip", "connection_creation_rate", 2.0), async |host, connect| {
-        let (end, mut served) = (host.mono().plus_ms(60_000), 0);
+        let end = host.mono().plus_ms(60_000);
+        let mut served = 0;
         while host.mono() < end {
             let mut client = connect();
             client.send(&ApiVersionsRequest::default(), 0).await;

@@ -1,4 +1,5 @@
-//! Retention and DeleteRecords on simulated time: what goes, when, and what a kill leaves.
+//! Tests of retention and DeleteRecords in simulated time: which records are deleted, when, and what remains
+//! after a kill.
 
 use std::path::Path;
 
@@ -16,7 +17,7 @@ const BROKER: i8 = 4;
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 const POLICY_VIOLATION: i16 = 44;
 const KAFKA_STORAGE_ERROR: i16 = 56;
-/// Room for two batches of one record.
+/// A segment size that fits two batches of one record each.
 const SEGMENT_BYTES: (&str, &str) = ("internal.segment.bytes", "150");
 pub(super) const FOR_EVER: (&str, &str) = ("retention.ms", "-1");
 
@@ -90,7 +91,7 @@ pub(super) async fn pass(host: &SimHost, ms: u64) {
 }
 
 fn names(disk: &MemoryDisk, suffix: &str) -> Vec<String> {
-    let found = disk.list_dir(Path::new("/data/t-0")).expect("is there");
+    let found = disk.list_dir(Path::new("/data/t-0")).expect("the directory exists");
     found.into_iter().map(|entry| entry.name).filter(|name| name.ends_with(suffix)).collect()
 }
 
@@ -100,7 +101,7 @@ fn log_starts(disk: &MemoryDisk) -> String {
 }
 
 #[test]
-fn an_idle_topic_empties_and_its_files_go_after_the_delay() {
+fn an_idle_topic_expires_and_its_files_are_deleted_after_the_delay() {
     let disk = Arc::new(MemoryDisk::default());
     let seen = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
@@ -117,7 +118,7 @@ fn an_idle_topic_empties_and_its_files_go_after_the_delay() {
         let fetched = client.call(&fetch_request("t", 0, 0, 0), 11).await;
         assert_eq!(fetched.responses[0].partitions[0].error_code, OFFSET_OUT_OF_RANGE);
         pass(&host, 12_000).await;
-        assert!(!names(&seen, ".deleted").is_empty(), "not before the delay");
+        assert!(!names(&seen, ".deleted").is_empty(), "the files should remain until the delay has passed");
         pass(&host, 10_000).await;
         assert!(names(&seen, ".deleted").is_empty());
         let response = client.call(&produce_request("t", 0, batch(&["next"])), 9).await;
@@ -133,18 +134,22 @@ fn an_idle_topic_empties_and_its_files_go_after_the_delay() {
 }
 
 #[test]
-fn changed_limits_of_size_and_age_have_their_effect() {
+fn changes_to_size_and_time_retention_take_effect() {
     let ((), _) = sim::run(1, |host| async move {
         let (_running, mut client) = started(&host).await;
         create(&mut client, &[SEGMENT_BYTES]).await;
         produce(&mut client, 10).await;
         pass(&host, 3_000).await;
-        assert_eq!(log_start(&mut client).await, 0, "nothing is beyond a week");
+        assert_eq!(
+            log_start(&mut client).await,
+            0,
+            "no record is older than the default retention of a week"
+        );
         alter(&mut client, TOPIC, "t", "retention.bytes", "400").await;
         pass(&host, 3_000).await;
         let start = log_start(&mut client).await;
         assert!((2..10).contains(&start), "{start}");
-        // The broker's own default reaches topics that do not say otherwise.
+        // The broker's default applies to topics that do not override it.
         alter(&mut client, BROKER, "", "log.retention.ms", "1").await;
         pass(&host, 3_000).await;
         assert_eq!(log_start(&mut client).await, 10);
@@ -152,7 +157,7 @@ fn changed_limits_of_size_and_age_have_their_effect() {
 }
 
 #[test]
-fn only_a_policy_that_deletes_deletes() {
+fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
     for policy in ["compact", ""] {
         let ((), _) = sim::run(1, |host| async move {
             let (_running, mut client) = started(&host).await;
@@ -166,7 +171,7 @@ fn only_a_policy_that_deletes_deletes() {
             }
             pass(&host, 5_000).await;
             assert_eq!(log_start(&mut client).await, 0, "{policy:?}");
-            // As Kafka: who keeps everything may still delete by hand.
+            // As in Kafka, an empty cleanup policy keeps all records but still allows DeleteRecords.
             let by_hand = if policy == "compact" { (POLICY_VIOLATION, -1) } else { (0, 1) };
             assert_eq!(delete_records(&mut client, 1).await, by_hand);
             alter(&mut client, TOPIC, "t", "cleanup.policy", "compact,delete").await;
@@ -177,7 +182,7 @@ fn only_a_policy_that_deletes_deletes() {
 }
 
 #[test]
-fn a_timestamp_of_the_future_keeps_its_segment() {
+fn a_timestamp_in_the_future_keeps_its_segment() {
     let ((), _) = sim::run(1, |host| async move {
         let (_running, mut client) = started(&host).await;
         create(&mut client, &[SEGMENT_BYTES, ("retention.ms", "1000")]).await;
@@ -193,7 +198,7 @@ fn a_timestamp_of_the_future_keeps_its_segment() {
 }
 
 #[test]
-fn deleted_records_stay_deleted_after_a_kill_at_once() {
+fn deleted_records_stay_deleted_after_an_immediate_kill() {
     let disk = Arc::new(MemoryDisk::default());
     let first = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
@@ -202,11 +207,19 @@ fn deleted_records_stay_deleted_after_a_kill_at_once() {
         produce(&mut client, 10).await;
         assert_eq!(delete_records(&mut client, 11).await.0, OFFSET_OUT_OF_RANGE);
         assert_eq!(delete_records(&mut client, 5).await, (0, 5));
-        assert_eq!(delete_records(&mut client, 3).await, (0, 5), "never back");
-        assert_eq!(log_starts(&first), "0\n1\nt 0 5\n", "durable before the answer");
+        assert_eq!(
+            delete_records(&mut client, 3).await,
+            (0, 5),
+            "the log start offset should never decrease"
+        );
+        assert_eq!(
+            log_starts(&first),
+            "0\n1\nt 0 5\n",
+            "the checkpoint should be written before the response"
+        );
         pass(&host, 100).await;
         assert!(!names(&first, ".log.deleted").is_empty());
-        // Killed.
+        // Returning without a shutdown kills the broker.
     });
     sim::run_on(2, disk.clone(), |host| async move {
         let (_running, mut client) = started(&host).await;
@@ -215,32 +228,33 @@ fn deleted_records_stay_deleted_after_a_kill_at_once() {
         assert_eq!(fetched.responses[0].partitions[0].error_code, 0);
         assert!(!values(&fetched).is_empty());
     });
-    assert!(names(&disk, ".deleted").is_empty(), "the start removed them");
+    assert!(names(&disk, ".deleted").is_empty(), "startup should have removed the deleted segments");
 }
 
 #[test]
-fn a_start_that_cannot_be_written_down_is_no_success_and_is_tried_again() {
+fn delete_records_fails_if_the_checkpoint_cannot_be_written_and_a_retry_succeeds() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     sim::run_on(1, disk, |host| async move {
-        // No pass of retention in between.
+        // Use the default settings, so that no retention check runs during the test.
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         create(&mut client, &[SEGMENT_BYTES, FOR_EVER]).await;
         produce(&mut client, 10).await;
-        // One for the answer, one for the files that go.
+        // Fail two checkpoint writes: the one before the response, and the one before the segments are
+        // deleted.
         faulty.inject(Fault::Create(std::io::ErrorKind::StorageFull));
         faulty.inject(Fault::Create(std::io::ErrorKind::StorageFull));
         assert_eq!(delete_records(&mut client, 8).await, (KAFKA_STORAGE_ERROR, -1));
         pass(&host, 100).await;
-        assert!(!names(&faulty, ".log.deleted").is_empty(), "a full disk is freed all the same");
+        assert!(!names(&faulty, ".log.deleted").is_empty(), "segments should be deleted even on a full disk");
         assert_eq!(delete_records(&mut client, 8).await, (0, 8));
         assert_eq!(log_starts(&faulty), "0\n1\nt 0 8\n");
     });
 }
 
 #[test]
-fn who_is_being_sent_a_segment_gets_it_whole_although_it_is_deleted() {
+fn a_fetch_in_progress_completes_although_its_segment_is_deleted() {
     let disk = Arc::new(MemoryDisk::default());
     let seen = disk.clone();
     sim::run_on(1, disk, |host| async move {
@@ -256,22 +270,22 @@ fn who_is_being_sent_a_segment_gets_it_whole_although_it_is_deleted() {
         assert_eq!(log_start(&mut client).await, 1);
         let files = names(&seen, "");
         assert!(!files.iter().any(|name| name.starts_with("00000000000000000000.")), "{files:?}");
-        let frame = reader.receive().await.expect("answered");
+        let frame = reader.receive().await.expect("receives a response");
         let (_, fetched) =
             wire::decode_response::<FetchResponse>(frame, FetchRequest::API_KEY, 11).expect("decodes");
         assert_eq!(values(&fetched), [long]);
     });
 }
 
-/// Kafka leaves such topics to its cleaners, which look every 15 seconds and not every five minutes.
+/// Kafka leaves such topics to its log cleaner, which runs every 15 seconds instead of every five minutes.
 #[test]
-fn a_topic_that_is_compacted_too_is_cut_as_often_as_it_is_cleaned() {
+fn retention_of_a_compacted_topic_runs_as_often_as_the_cleaner() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         let limits = [SEGMENT_BYTES, ("retention.ms", "1000"), ("cleanup.policy", "compact,delete")];
         create(&mut client, &limits).await;
-        // Behind the first look of all, which comes after half a minute.
+        // Wait until after the first retention check of all logs, which runs after 30 seconds.
         pass(&host, 31_000).await;
         let mut keyed = BatchBuilder::new();
         keyed.push(sim::WALL_START_MS, Some(b"k"), Some(b"v"), &[]);

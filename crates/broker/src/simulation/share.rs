@@ -1,6 +1,8 @@
-//! Share groups on one node, rule by rule: a group `g` on a topic `t` of two partitions, and members that speak the protocol.
+//! Tests of share groups on a single node. They use a group `g`, a topic `t` with two partitions, and members
+//! that send raw protocol requests.
 
-/// A message whose fields have their defaults, but for `field = value` and `list [fields of one more element]`.
+/// Builds a protocol message with default fields. `field = value` sets a field, and `list [fields]` appends
+/// an element with those fields to a list.
 macro_rules! message {
     (@ $it:ident) => { let _ = &mut *$it; };
     (@ $it:ident $field:ident = $value:expr $(, $($rest:tt)*)?) => {
@@ -43,7 +45,7 @@ pub(super) const ACCEPT: i8 = 1;
 pub(super) const RELEASE: i8 = 2;
 pub(super) const REJECT: i8 = 3;
 const RENEW: i8 = 4;
-/// Types of resources that have a configuration.
+/// Config resource types.
 pub(super) const OF_TOPIC: i8 = 2;
 const OF_BROKER: i8 = 4;
 pub(super) const OF_GROUP: i8 = 32;
@@ -62,12 +64,12 @@ pub(super) fn heartbeat(member_epoch: i32) -> ShareGroupHeartbeatRequest {
 
 pub(super) fn setting(
     kind: i8,
-    of: &'static str,
+    resource: &'static str,
     key: &'static str,
     value: &'static str,
 ) -> IncrementalAlterConfigsRequest {
     message!(incremental_alter_configs::IncrementalAlterConfigsRequest {
-        resources [resource_type = kind, resource_name = of.into(), configs [name = key.into(), value = Some(value.into())]]
+        resources [resource_type = kind, resource_name = resource.into(), configs [name = key.into(), value = Some(value.into())]]
     })
 }
 
@@ -89,7 +91,7 @@ pub(super) fn altering(start_offset: i64) -> AlterShareGroupOffsetsRequest {
     })
 }
 
-/// Makes the requests of one session, about partition 0.
+/// Builds the requests of one share session, all for partition 0.
 pub(super) struct Session {
     pub(super) member: String,
     pub(super) topic: Uuid,
@@ -97,7 +99,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// With a strict limit.
+    /// Builds a ShareFetch request with a strict record limit.
     pub(super) fn fetch(&mut self, max_records: i32, max_wait_ms: i32) -> ShareFetchRequest {
         self.epoch += 1;
         message!(share_fetch::ShareFetchRequest {
@@ -123,17 +125,17 @@ pub(super) fn partitions(response: &ShareFetchResponse) -> impl Iterator<Item = 
     response.responses.iter().flat_map(|topic| &topic.partitions)
 }
 
-/// First offset, last offset, delivery count.
+/// Returns the first offset, last offset and delivery count of each acquired range.
 pub(super) fn acquired(response: &ShareFetchResponse) -> Vec<(i64, i64, i16)> {
     let acquired = partitions(response).flat_map(|partition| &partition.acquired_records);
     acquired.map(|it| (it.first_offset, it.last_offset, it.delivery_count)).collect()
 }
 
-/// Each record's offset, and its value followed by those of its headers.
+/// Returns the offset of each record, with its value followed by its header values.
 pub(super) fn contents(records: &Option<Records>) -> Vec<(i64, Vec<String>)> {
     let mut found = Vec::new();
     for scanned in scan_batches(records.as_ref().and_then(Records::as_inline).expect("not null")) {
-        let Ok(Scanned::Batch(batch)) = scanned else { panic!("a whole batch") };
+        let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch") };
         for record in RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]).map(Result::unwrap) {
             let values = [record.value].into_iter().chain(record.headers.map(|(_, value)| value));
             found.push((
@@ -145,6 +147,7 @@ pub(super) fn contents(records: &Option<Records>) -> Vec<(i64, Vec<String>)> {
     found
 }
 
+/// A running broker with topic `t` and share group `g`.
 struct Queue {
     host: SimHost,
     disk: Arc<MemoryDisk>,
@@ -153,13 +156,14 @@ struct Queue {
     topic: Uuid,
 }
 
-/// Gives what a power cut behind `scenario` leaves of the disk.
+/// Runs `scenario` and returns the disk as a power cut at its end leaves it.
 fn run(settings: &[&str], scenario: impl AsyncFnOnce(&mut Queue)) -> MemoryDisk {
     run_on(MemoryDisk::default(), settings, scenario)
 }
 
 fn run_on(disk: MemoryDisk, settings: &[&str], scenario: impl AsyncFnOnce(&mut Queue)) -> MemoryDisk {
-    let (disk, mut all) = (Arc::new(disk), small_internal_topics());
+    let disk = Arc::new(disk);
+    let mut all = small_internal_topics();
     all.extend(
         ["share.coordinator.state.topic.num.partitions=1"].iter().chain(settings).map(|it| (*it).to_owned()),
     );
@@ -184,7 +188,7 @@ impl Queue {
         queue
     }
 
-    /// Which has the state initialized (G5, G6).
+    /// Joins and leaves the group, which makes the coordinator initialize the share partition state.
     async fn join_and_leave(&mut self) {
         let joined = self.admin.call(&heartbeat(0), 1).await;
         assert_eq!(joined.error_code, 0);
@@ -196,7 +200,7 @@ impl Queue {
         Member { client: Client::connect(&self.host, &self.running), session }
     }
 
-    /// One whose first fetch has found nothing.
+    /// Returns a member whose first fetch has returned no records.
     async fn member(&self, id: &str) -> Member {
         let mut member = self.connect(id);
         assert_eq!(member.take(1).await, []);
@@ -226,7 +230,8 @@ impl Queue {
     }
 
     fn metric(&self, series: &str) -> u64 {
-        let (text, series) = (self.running.broker().render_metrics(), format!("klamm_share_{series} "));
+        let text = self.running.broker().render_metrics();
+        let series = format!("klamm_share_{series} ");
         text.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).expect(&series)
     }
 }
@@ -243,7 +248,7 @@ impl Member {
         self.client.call(&request, 2).await
     }
 
-    /// Waits a little, for writes that are under way.
+    /// Acquires up to `count` records. Waits briefly, so that writes in progress can finish.
     async fn take(&mut self, count: i32) -> Vec<(i64, i64, i16)> {
         let response = self.client.call(&self.session.fetch(count, 100), 2).await;
         assert!(
@@ -261,7 +266,7 @@ impl Member {
         wire::decode_response(self.client.receive().await.unwrap(), ShareFetchRequest::API_KEY, 2).unwrap().1
     }
 
-    /// The error of the partition, or of the whole.
+    /// Acknowledges a range of offsets. Returns the top-level error or the partition's error, if any.
     async fn say(&mut self, first: i64, last: i64, kind: i8) -> Result<(), ErrorCode> {
         let response = self.client.call(&self.session.acknowledge(first, last, kind), 2).await;
         ErrorCode::check(response.error_code)?;

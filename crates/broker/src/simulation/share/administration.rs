@@ -1,4 +1,5 @@
-//! Offsets, deletion, the state's topic, and every version of every API.
+//! Tests of share group offsets, deletion and the share state topic, and calls of every version of every
+//! share API.
 
 use super::super::versions::all_versions;
 use super::*;
@@ -30,12 +31,12 @@ pub(in crate::simulation) async fn all_their_versions(client: &mut Client, id: U
             describe_share_group_offsets::DescribeShareGroupOffsetsRequest { groups [group_id = group.into(), topics = None] }
             delete_share_group_offsets::DeleteShareGroupOffsetsRequest { group_id = group.into(), topics [] }
         }
-        macro_rules! of_state {
+        macro_rules! each_state_api {
             ($($module:ident::$name:ident),*) => {
                 each!($($module::$name { group_id = group.into(), topics [topic_id = topic, partitions []] })*)
             };
         }
-        of_state!(
+        each_state_api!(
             initialize_share_group_state::InitializeShareGroupStateRequest,
             read_share_group_state::ReadShareGroupStateRequest,
             write_share_group_state::WriteShareGroupStateRequest,
@@ -46,7 +47,7 @@ pub(in crate::simulation) async fn all_their_versions(client: &mut Client, id: U
 }
 
 #[test]
-fn t1_t2_the_state_has_kafkas_topic_and_its_coordinator_is_found() {
+fn the_share_state_topic_has_kafkas_settings_and_its_coordinator_can_be_found() {
     run(&[], async |queue| {
         let topic =
             queue.running.broker().topics.load().by_name(SHARE_STATE_TOPIC).unwrap().config.load_full();
@@ -69,7 +70,7 @@ fn t1_t2_the_state_has_kafkas_topic_and_its_coordinator_is_found() {
 }
 
 #[test]
-fn t6_the_log_of_the_state_is_cut_and_says_the_same() {
+fn pruning_the_share_state_log_preserves_the_state() {
     for durability in ["klamm.durability=flushed", "klamm.durability=page_cache"] {
         let disk = run(&[durability], async |queue| {
             let mut member = queue.member("a").await;
@@ -80,14 +81,18 @@ fn t6_the_log_of_the_state_is_cut_and_says_the_same() {
             }
             queue.pass(21 * 60_000).await;
             let limits = queue.running.broker().coordinators.shares.all()[0].partition().view.limits();
-            assert_eq!(limits.end.offset.0 - limits.log_start.0, 2, "a snapshot of each partition");
+            assert_eq!(
+                limits.end.offset.0 - limits.log_start.0,
+                2,
+                "only one snapshot for each partition should remain"
+            );
         });
         run_on(disk, &[], async |queue| assert_eq!(queue.connect("a").take(20).await, [(0, 0, 2)]));
     }
 }
 
 #[test]
-fn altered_offsets_count_at_once_and_deleted_ones_begin_anew() {
+fn altered_offsets_apply_immediately_and_deleted_offsets_are_reset() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"; 4]).await;
@@ -112,7 +117,7 @@ fn altered_offsets_count_at_once_and_deleted_ones_begin_anew() {
 }
 
 #[test]
-fn d8_state_that_another_broker_has_changed_is_noticed_by_a_write_or_by_a_new_session() {
+fn a_state_change_by_another_broker_is_detected_on_a_write_or_a_new_session() {
     run(&[], async |queue| {
         let topic = queue.topic;
         let initialization = |epoch| {
@@ -145,7 +150,7 @@ fn d8_state_that_another_broker_has_changed_is_noticed_by_a_write_or_by_a_new_se
 }
 
 #[test]
-fn g1_share_version_0_switches_share_groups_off() {
+fn share_version_0_disables_share_groups() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         queue.admin.call(&share_version(0), 1).await;
@@ -161,7 +166,7 @@ fn g1_share_version_0_switches_share_groups_off() {
 }
 
 #[test]
-fn a_group_that_is_further_than_its_log_skips_no_new_record() {
+fn a_group_whose_start_offset_is_past_the_log_end_skips_no_new_records() {
     run(&[], async |queue| {
         queue.produce(0, &["x"; 2]).await;
         assert_eq!(queue.admin.call(&altering(5), 0).await.error_code, 0);
@@ -172,7 +177,7 @@ fn a_group_that_is_further_than_its_log_skips_no_new_record() {
 }
 
 #[test]
-fn a_member_of_a_partition_without_state_is_not_answered_in_a_loop() {
+fn a_fetch_for_a_partition_without_state_waits_before_it_fails() {
     run(&[], async |queue| {
         let deletion = message!(delete_share_group_state::DeleteShareGroupStateRequest {
             group_id = "g".into(), topics [topic_id = queue.topic, partitions []]

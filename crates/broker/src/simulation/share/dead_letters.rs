@@ -1,4 +1,4 @@
-//! Dead letters (D16 to D18).
+//! Tests of dead-letter queues for share groups.
 
 use super::*;
 
@@ -6,7 +6,8 @@ const TOPIC_NAME: &str = "errors.deadletterqueue.topic.name";
 const COPY: &str = "errors.deadletterqueue.copy.record.enable";
 
 impl Queue {
-    /// A member that has `values`, of a group whose dead letters go to `dlq.t`.
+    /// Sends the group's dead letters to `dlq.t`, produces `values`, and returns a member that has acquired
+    /// them.
     async fn with_dead_letters(&mut self, values: &[&str]) -> Member {
         assert_eq!(self.admin.call(&share_version(2), 1).await.error_code, 0);
         self.admin.create_topic("dlq.t", 1).await;
@@ -29,7 +30,7 @@ impl Queue {
 }
 
 #[test]
-fn d16_letters_say_why_and_need_share_version_2() {
+fn dead_letters_include_the_cause_and_require_share_version_2() {
     run(&["group.share.delivery.count.limit=2"], async |queue| {
         let mut member = queue.with_dead_letters(&["a", "b", "c"]).await;
         member.say(0, 0, REJECT).await.unwrap();
@@ -51,9 +52,10 @@ fn d16_letters_say_why_and_need_share_version_2() {
 }
 
 #[test]
-fn letters_fill_as_many_batches_as_it_takes_and_one_that_is_too_large_loses_its_value() {
+fn dead_letters_are_split_into_batches_and_an_oversized_one_loses_its_value() {
     run(&[], async |queue| {
-        let (small, large) = ("x".repeat(200), "x".repeat(2_000));
+        let small = "x".repeat(200);
+        let large = "x".repeat(2_000);
         let mut member = queue.with_dead_letters(&[&small, &small, &small, &large, &small]).await;
         queue.configure(OF_TOPIC, "dlq.t", "max.message.bytes", "1000").await;
         queue.set(COPY, "true").await;
@@ -64,7 +66,7 @@ fn letters_fill_as_many_batches_as_it_takes_and_one_that_is_too_large_loses_its_
 }
 
 #[test]
-fn d17_a_wrong_topic_fails_at_once_and_one_is_created_only_where_that_is_allowed() {
+fn an_invalid_dead_letter_topic_fails_immediately_and_is_auto_created_only_if_enabled() {
     run(&[], async |queue| {
         let mut member = queue.with_dead_letters(&["x"; 4]).await;
         queue.admin.create_topic("dlq.unwilling", 1).await;
@@ -90,7 +92,11 @@ fn a_dead_letter_waits_for_its_topic_without_blocking_the_queue_and_survives_a_r
         assert_eq!(member.take(9).await, [(1, 1, 1)]);
         member.say(1, 1, REJECT).await.unwrap();
         queue.pass(120_000).await;
-        assert_eq!(queue.start_and_lag().await.0, 0, "the record is not archived without its copy");
+        assert_eq!(
+            queue.start_and_lag().await.0,
+            0,
+            "the record must not be archived before its dead letter is written"
+        );
     });
     disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), None);
     run_on(disk, &[], async |queue| {

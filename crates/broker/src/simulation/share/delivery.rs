@@ -1,10 +1,10 @@
-//! The rules of what is in flight that need a log, a disk or a clock.
+//! Tests of the rules for in-flight records that depend on a log, a disk or a clock.
 
 use super::super::transactional_client::{Level, TransactionalClient};
 use super::*;
 
 #[test]
-fn d1_a_group_begins_where_its_setting_says() {
+fn a_group_starts_at_the_offset_that_auto_offset_reset_selects() {
     for (reset, start) in [("latest", 2), ("earliest", 0), ("by_duration:PT30S", 1), ("by_duration:PT1S", 2)]
     {
         run(&[], async |queue| {
@@ -23,7 +23,7 @@ fn d1_a_group_begins_where_its_setting_says() {
 }
 
 #[test]
-fn d13_a_power_cut_forgets_deliveries_and_skips_nothing_also_with_latest() {
+fn a_power_cut_forgets_deliveries_but_skips_no_records_even_with_latest() {
     let disk = run(&[], async |queue| {
         queue.produce(0, &["before"]).await;
         queue.member("a").await;
@@ -40,8 +40,9 @@ fn d13_a_power_cut_forgets_deliveries_and_skips_nothing_also_with_latest() {
 }
 
 #[test]
-fn d3_only_the_batches_with_acquired_records_are_sent() {
-    // Copied, read many headers at once, read header by header.
+fn only_the_batches_with_acquired_records_are_sent() {
+    // The sizes cover three read paths: copying the records, reading many batch headers at once, and reading
+    // one header at a time.
     for value in [1, 500, 9_000].map(|bytes| "x".repeat(bytes)) {
         run(&[], async |queue| {
             let mut member = queue.member("a").await;
@@ -57,9 +58,10 @@ fn d3_only_the_batches_with_acquired_records_are_sent() {
 }
 
 #[test]
-fn d6_d7_bad_acknowledgements_get_their_errors_and_change_nothing() {
+fn invalid_acknowledgements_are_rejected_and_change_nothing() {
     run(&[], async |queue| {
-        let (mut one, mut other) = (queue.member("a").await, queue.member("b").await);
+        let mut one = queue.member("a").await;
+        let mut other = queue.member("b").await;
         queue.produce(0, &["x"; 4]).await;
         one.take(2).await;
         other.take(1).await;
@@ -79,8 +81,8 @@ fn d6_d7_bad_acknowledgements_get_their_errors_and_change_nothing() {
 }
 
 #[test]
-fn d8_a_full_disk_refuses_acknowledgements_and_spends_no_attempts() {
-    // Without room that is set aside in segments.
+fn a_full_disk_rejects_acknowledgements_and_uses_up_no_delivery_attempts() {
+    // With this durability, no space is preallocated in segments.
     run(&["klamm.durability=page_cache"], async |queue| {
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"; 2]).await;
@@ -88,7 +90,7 @@ fn d8_a_full_disk_refuses_acknowledgements_and_spends_no_attempts() {
         queue.disk.set_capacity_bytes(Some(0));
         assert_eq!(member.say(0, 0, ACCEPT).await, Err(ErrorCode::CoordinatorNotAvailable));
         queue.disk.set_capacity_bytes(None);
-        member.say(0, 0, ACCEPT).await.expect("it is the member's still");
+        member.say(0, 0, ACCEPT).await.expect("the member still holds the record");
         queue.disk.set_capacity_bytes(Some(0));
         queue.pass(2 * LOCK_MS).await;
         assert_eq!(member.take(2).await, []);
@@ -99,9 +101,10 @@ fn d8_a_full_disk_refuses_acknowledgements_and_spends_no_attempts() {
 }
 
 #[test]
-fn d9_who_never_acknowledges_holds_up_nobody_and_loses_its_records_on_time() {
+fn a_member_that_never_acknowledges_blocks_no_others_and_its_locks_expire_on_time() {
     run(&["group.share.min.record.lock.duration.ms=1000"], async |queue| {
-        let (mut silent, mut other) = (queue.member("a").await, queue.member("b").await);
+        let mut silent = queue.member("a").await;
+        let mut other = queue.member("b").await;
         queue.set("share.record.lock.duration.ms", "1000").await;
         queue.set("share.delivery.count.limit", "2").await;
         queue.produce(0, &["x"; 2]).await;
@@ -124,7 +127,7 @@ fn d9_who_never_acknowledges_holds_up_nobody_and_loses_its_records_on_time() {
 }
 
 #[test]
-fn d11_who_reads_committed_gets_nothing_of_open_and_aborted_transactions() {
+fn read_committed_delivers_no_records_of_open_or_aborted_transactions() {
     for (level, offsets) in [("read_committed", &[2, 6][..]), ("read_uncommitted", &[0, 2, 4, 6, 8])] {
         for count in [1, 99] {
             run(&[], async |queue| {
@@ -152,7 +155,7 @@ fn d11_who_reads_committed_gets_nothing_of_open_and_aborted_transactions() {
 }
 
 #[test]
-fn d12_retention_moves_the_window_and_members_see_no_error() {
+fn retention_advances_the_start_offset_without_errors_for_members() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"; 3_000]).await;
@@ -164,7 +167,7 @@ fn d12_retention_moves_the_window_and_members_see_no_error() {
 }
 
 #[test]
-fn d14_one_record_wakes_one_member_and_who_leaves_hands_the_turn_on() {
+fn one_record_wakes_one_member_and_a_disconnected_member_is_skipped() {
     run(&[], async |queue| {
         let mut members = Vec::new();
         for number in 0..20 {
@@ -174,7 +177,8 @@ fn d14_one_record_wakes_one_member_and_who_leaves_hands_the_turn_on() {
         }
         members.remove(0);
         queue.pass(100).await;
-        let (began, woken) = (queue.host.mono(), queue.metric("fetch_wakeups_total"));
+        let began = queue.host.mono();
+        let woken = queue.metric("fetch_wakeups_total");
         queue.produce(0, &["x"]).await;
         queue.produce(0, &["x"; 3]).await;
         for (offset, member) in (0..4).zip(&mut members) {
@@ -183,19 +187,20 @@ fn d14_one_record_wakes_one_member_and_who_leaves_hands_the_turn_on() {
         assert!(queue.host.mono().since_ms(began) < 100);
         assert!(
             (4..=6).contains(&(queue.metric("fetch_wakeups_total") - woken)),
-            "a flush may wake one, too"
+            "expected one wakeup for each record, and possibly one for each flush"
         );
     });
 }
 
 #[test]
-fn d15_a_cold_read_is_reserved_and_given_back_by_who_goes() {
+fn records_reserved_for_a_cold_read_are_released_when_the_member_disconnects() {
     let disk = run(&[], async |queue| {
         queue.member("a").await;
         queue.produce(0, &["x"; 2]).await;
     });
     run_on(disk, &[], async |queue| {
-        let (mut leaving, mut staying) = (queue.connect("a"), queue.connect("b"));
+        let mut leaving = queue.connect("a");
+        let mut staying = queue.connect("b");
         assert_eq!(staying.take(1).await, [(0, 0, 1)]);
         queue.disk.evict("/data/t-0/00000000000000000000.log".as_ref());
         queue.disk.set_slow("/t-0/", 200);
@@ -210,7 +215,7 @@ fn d15_a_cold_read_is_reserved_and_given_back_by_who_goes() {
 }
 
 #[test]
-fn a_fetch_waits_for_its_min_bytes_and_locks_nothing_meanwhile() {
+fn a_fetch_waits_for_its_min_bytes_without_locking_records() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         let began = queue.host.mono();
