@@ -1,8 +1,11 @@
-//! What a connection has read and not yet handled: a buffer that complete frames are cut from.
+//! A connection's input buffer, which holds unhandled bytes and splits them into frames.
 //!
-//! **Invariants:** nothing is reserved by an announced length before bytes of that frame arrived; an idle connection
-//! holds no buffer; record bytes are slices of it, and no slice outlives its request: whoever keeps something copies
-//! it.
+//! **Invariants:**
+//!
+//! - A frame's declared length reserves no memory before bytes of that frame have arrived.
+//! - An idle connection holds no buffer.
+//! - Record bytes are slices of the buffer, and no slice outlives its request. Code that keeps data for
+//!   longer must copy it.
 
 use bytes::{Bytes, BytesMut};
 use klamm_protocol::time::MonoMs;
@@ -12,27 +15,28 @@ use crate::request::limits::memory::{MemoryBudget, MemoryClaim};
 use crate::request::limits::unfinished::UnfinishedRequest;
 use std::sync::Arc;
 
-/// One read asks for this much room, where much came the last time.
+/// The buffer space for one read, if the previous turn received a lot of data.
 const READ_BYTES: usize = 64 * 1024;
-/// And for this much where little came: many connections only ever send small requests.
+/// The buffer space for one read, if the previous turn received little. Many connections only ever send small
+/// requests.
 const READ_BYTES_MIN: usize = 4 * 1024;
-/// A frame of which [`READ_BYTES`] have arrived gets its whole room at once up to this size;
-/// a larger one grows by doubling.
+/// Once [`READ_BYTES`] of a frame have arrived, space for the rest is allocated at once up to this size.
+/// Beyond it, the buffer grows by doubling.
 const WHOLE_FRAME_BYTES_MAX: usize = 1024 * 1024;
-/// What a connection gets even while the memory budget is spent.
+/// The buffer space that a connection gets even when the memory budget is exhausted.
 const ALWAYS_GRANTED_BYTES: usize = 8 * 1024;
-/// A waiting remainder below this is copied out of its larger buffer.
+/// Leftover data up to this size is copied out of a larger buffer, so that the buffer can be freed.
 const SMALL_REMAINDER_BYTES: usize = 4 * 1024;
 
-/// The buffer.
+/// The input buffer of a connection, with its claim on the request memory budget.
 #[derive(Debug)]
 pub(crate) struct Input {
     buffer: BytesMut,
     claim: MemoryClaim,
     frame_bytes_max: usize,
-    /// Cut since the last [`Input::settle`].
+    /// The number of bytes returned as frames since the last [`Self::release_unused`].
     cut_bytes: usize,
-    /// Room for the first read of the next turn.
+    /// The buffer space for the first read of the next turn.
     expected_bytes: usize,
 }
 
@@ -47,12 +51,12 @@ impl Input {
         }
     }
 
-    /// Bytes read and not yet cut.
+    /// Returns the number of buffered bytes that have not been returned as frames.
     pub(crate) fn len(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The buffer with room for a read, or `None` while the memory budget has none.
+    /// Returns the buffer with spare capacity for a read, or `None` while the memory budget is exhausted.
     pub(crate) fn room(&mut self) -> Option<&mut BytesMut> {
         let spare = self.buffer.capacity() - self.buffer.len();
         let missing = self.missing_bytes();
@@ -73,7 +77,7 @@ impl Input {
         Some(&mut self.buffer)
     }
 
-    /// How much room the next read should get.
+    /// Returns the number of bytes by which to grow the buffer for the next read.
     fn growth_bytes(&self) -> usize {
         match self.buffer.len() {
             0 => self.expected_bytes,
@@ -82,8 +86,11 @@ impl Input {
         }
     }
 
-    /// Records the progress of the request at the front. If [`Input::room`] found no memory and the request's owner is within
-    /// its share, this makes room beyond the budget. Returns whether the connection still has to wait for memory.
+    /// Records the progress of the first buffered request, and returns whether the connection must still wait
+    /// for memory.
+    ///
+    /// If [`Self::read_buffer`] got no memory and the request's owner is within its fair share, this
+    /// overdraws the budget to grow the buffer.
     pub(crate) fn report(&mut self, request: &UnfinishedRequest, now: MonoMs, mut is_starved: bool) -> bool {
         if is_starved && request.is_within_share(self.claim.budget_bytes()) {
             let wanted = self.growth_bytes();
@@ -96,17 +103,17 @@ impl Input {
         is_starved
     }
 
-    /// True for a part of a frame that holds as much as every connection may have, or more.
+    /// Returns whether the buffer holds an incomplete frame and is at least [`ALWAYS_GRANTED_BYTES`] in size.
     pub(crate) fn is_large_and_unfinished(&self) -> bool {
         self.buffer.capacity() >= ALWAYS_GRANTED_BYTES && !self.buffer.is_empty() && !self.has_frame()
     }
 
-    /// True if its claim is more than every connection may have.
+    /// Returns whether the memory claim exceeds [`ALWAYS_GRANTED_BYTES`].
     pub(crate) fn has_large_claim(&self) -> bool {
         self.claim.bytes() > ALWAYS_GRANTED_BYTES
     }
 
-    /// The next complete frame, without its length bytes.
+    /// Removes and returns the next complete frame, without its length prefix.
     pub(crate) fn cut(&mut self) -> Result<Option<Bytes>, CloseReason> {
         let Some(length) = self.announced()? else { return Ok(None) };
         if self.buffer.len() < 4 + length {
@@ -118,15 +125,15 @@ impl Input {
         Ok(Some(frame))
     }
 
-    /// The claim, for a frame that outlives the turn: a slice of the buffer keeps all of it in memory. What
-    /// is not cut yet is claimed anew.
+    /// Takes the memory claim for a frame that outlives the turn, because a slice keeps the whole buffer
+    /// alive. The rest of the buffer gets a new claim.
     pub(crate) fn take_claim(&mut self) -> MemoryClaim {
         let taken = self.claim.take();
         self.claim.force(self.buffer.capacity());
         taken
     }
 
-    /// True if [`Input::cut`] would give a frame, or an error.
+    /// Returns whether [`Self::next_frame`] would return a frame or an error.
     pub(crate) fn has_frame(&self) -> bool {
         match self.announced() {
             Ok(None) => false,
@@ -135,9 +142,9 @@ impl Input {
         }
     }
 
-    /// After a turn: gives back what the remainder does not need.
+    /// Releases the memory that the leftover data does not need. The connection calls this after a turn.
     pub(crate) fn settle(&mut self) {
-        // A turn that only sends says nothing of what comes.
+        // A turn that only sends is no indication of future request sizes.
         if self.cut_bytes > 0 {
             let twice = 2 * std::mem::take(&mut self.cut_bytes).min(READ_BYTES);
             self.expected_bytes = twice.next_power_of_two().clamp(READ_BYTES_MIN, READ_BYTES);
@@ -152,7 +159,8 @@ impl Input {
         }
     }
 
-    /// Before a long wait: gives back the room of what was handled, and tells whether much is held even so.
+    /// Releases the memory of handled frames before a long wait. Returns whether a large amount of data is
+    /// still buffered.
     pub(crate) fn shrink(&mut self) -> bool {
         if self.claim.bytes() > 2 * (self.buffer.len() + READ_BYTES) {
             self.buffer = BytesMut::from(&self.buffer[..]);
@@ -170,7 +178,7 @@ impl Input {
         }
     }
 
-    /// Bytes that the frame at the front still lacks.
+    /// Returns the number of bytes that are still missing from the first frame.
     fn missing_bytes(&self) -> usize {
         match self.announced() {
             Ok(Some(length)) => (4 + length).saturating_sub(self.buffer.len()),
@@ -190,9 +198,9 @@ mod tests {
     fn feed(input: &mut Input, bytes: &[u8]) {
         let mut rest = bytes;
         while !rest.is_empty() {
-            let room = input.room().expect("the budget suffices");
+            let room = input.room().expect("the budget has enough memory");
             let count = (room.capacity() - room.len()).min(rest.len());
-            assert!(count > 0, "room() gives room");
+            assert!(count > 0, "the buffer has no spare capacity");
             room.extend_from_slice(&rest[..count]);
             rest = &rest[count..];
         }
@@ -205,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_out_as_they_went_in_however_they_are_split() {
+    fn frames_are_reassembled_however_the_stream_is_split() {
         let lengths = [0usize, 1, 5, 70_000, 300_000, 3];
         let stream: Vec<u8> = lengths.iter().flat_map(|length| frame(*length)).collect();
         for step in [1usize, 7, 4_096, 100_000, stream.len()] {
@@ -226,11 +234,11 @@ mod tests {
     }
 
     #[test]
-    fn the_claim_of_a_frame_that_is_kept_lasts_as_long_as_its_holder_wants() {
+    fn a_taken_claim_lasts_until_it_is_dropped() {
         let budget = MemoryBudget::new(10 << 20);
         let mut input = Input::new(budget.clone(), 1 << 20);
         feed(&mut input, &frame(500_000));
-        let kept = input.cut().unwrap().expect("it is whole");
+        let kept = input.cut().unwrap().expect("the frame is complete");
         let claim = input.take_claim();
         input.settle();
         assert!(budget.used_bytes() >= kept.len(), "{}", budget.used_bytes());
@@ -243,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_lengths_close_and_reserve_nothing() {
+    fn an_invalid_length_closes_the_connection_without_reserving_memory() {
         for length in [-1i32, i32::MIN, i32::MAX, (1 << 20) + 1] {
             let mut input = input();
             feed(&mut input, &length.to_be_bytes());
@@ -252,16 +260,16 @@ mod tests {
     }
 
     #[test]
-    fn room_is_as_large_as_what_came_the_last_time() {
+    fn the_buffer_size_follows_the_previous_turn() {
         let budget = MemoryBudget::new(10 << 20);
         let mut input = Input::new(budget.clone(), 1 << 20);
         let mut room_after = |lengths: &[usize]| {
             for length in lengths {
                 feed(&mut input, &frame(*length));
-                input.cut().unwrap().expect("it is whole");
+                input.cut().unwrap().expect("the frame is complete");
             }
             input.settle();
-            let room = input.room().expect("the budget suffices").capacity();
+            let room = input.room().expect("the budget has enough memory").capacity();
             input.settle();
             room
         };
@@ -269,14 +277,14 @@ mod tests {
         assert_eq!(room_after(&[150; 3]), READ_BYTES_MIN);
         assert_eq!(room_after(&[10_000]), 32 * 1024);
         assert_eq!(room_after(&[100_000; 2]), READ_BYTES);
-        assert_eq!(room_after(&[]), READ_BYTES, "a turn that only sends says nothing");
+        assert_eq!(room_after(&[]), READ_BYTES, "a turn without input keeps the previous size");
         assert_eq!(room_after(&[150]), READ_BYTES_MIN);
         drop(input);
         assert_eq!(budget.used_bytes(), 0);
     }
 
     #[test]
-    fn one_byte_pins_no_large_buffer() {
+    fn a_single_byte_does_not_pin_a_large_buffer() {
         let budget = MemoryBudget::new(10 << 20);
         let mut input = Input::new(budget.clone(), 1 << 20);
         feed(&mut input, &[0]);
@@ -286,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn without_budget_a_large_frame_stops_and_a_small_one_goes_on() {
+    fn an_exhausted_budget_stops_large_frames_but_not_small_ones() {
         let mut input = Input::new(MemoryBudget::new(10), 100_000);
         let stream = frame(90_000);
         let mut read = 0;
@@ -294,7 +302,7 @@ mod tests {
             let count = (room.capacity() - room.len()).min(stream.len() - read);
             room.extend_from_slice(&stream[read..read + count]);
             read += count;
-            assert!(read <= 32 * 1024, "the budget is spent");
+            assert!(read <= 32 * 1024, "the buffer kept growing although the budget is exhausted");
         }
         let mut small = Input::new(MemoryBudget::new(10), 100_000);
         feed(&mut small, &frame(1_000));

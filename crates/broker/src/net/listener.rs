@@ -1,9 +1,12 @@
 //! Accepts connections on one listening socket.
 //!
-//! A connection over `max.connections`, the broker's or its listener's, waits, and with it whoever comes next, until
-//! another one ends; one over the limit of its address is closed, and one over its quota after a pause (L8).
-//! A failed accept (out of file descriptors, say) is logged
-//! and tried again after a pause; it never ends the loop.
+//! - A connection over the broker's or the listener's `max.connections` waits until another one closes, and
+//!   delays all later connections.
+//! - A connection over the per-IP limit is closed.
+//! - A connection over its IP's creation rate quota is closed after a delay.
+//!
+//! A failed accept, for example for lack of file descriptors, is logged and retried after a delay. It never
+//! ends the loop.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,20 +20,21 @@ use crate::request::limits::connections::{Allowed, ConnectionLimits, ConnectionP
 use klamm_host::{Host, Listener};
 use klamm_storage::throttle::Throttle;
 
-/// The pause after a failed accept: long enough not to spin, short enough not to be noticed.
+/// The delay after a failed accept. It is long enough to avoid spinning, and too short for clients to notice.
 const ACCEPT_RETRY_MS: u64 = 100;
 
-/// How often a connection that waits looks whether `max.connections` was raised.
+/// How often a waiting connection checks whether `max.connections` was raised.
 const LIMIT_CHECK_INTERVAL_MS: u64 = 1_000;
 
-/// Runs until the broker stops.
+/// Accepts connections until the broker stops.
 pub(crate) async fn accept_loop<H: Host>(
     broker: Arc<Broker<H>>,
     mut socket: H::Listener,
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let (own_limits, mut own_beginnings) = (Arc::default(), Throttle::default());
+    let own_limits = Arc::default();
+    let mut own_beginnings = Throttle::default();
     loop {
         let accepted = tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
@@ -45,7 +49,8 @@ pub(crate) async fn accept_loop<H: Host>(
                 match admitted {
                     Some(permits) if let Some(until) = throttled_until(&broker, peer.ip()) => {
                         broker.metrics.connections_throttled.inc();
-                        tracing::debug!(%peer, "connection refused: connection_creation_rate");
+                        tracing::debug!(%peer, "connection rejected: the client's IP exceeds its connection_creation_rate \
+                             quota");
                         let pause = broker.host.sleep_until(until);
                         broker.host.spawn("throttled connection", async move {
                             pause.await;
@@ -53,7 +58,8 @@ pub(crate) async fn accept_loop<H: Host>(
                         });
                     }
                     Some(permits) => {
-                        // Only here: who is turned away would use up the rate of all others.
+                        // Charge the rate only for admitted connections, so that rejected ones cannot use it
+                        // up.
                         let own_rate = own_limit(&broker, &listener_name, "max.connection.creation.rate");
                         let until = broker.may_begin_at(&listener_name, &mut own_beginnings, own_rate);
                         if until > broker.host.mono() {
@@ -75,20 +81,21 @@ pub(crate) async fn accept_loop<H: Host>(
                     }
                     None => {
                         broker.metrics.connections_refused.inc();
-                        tracing::debug!(%peer, "connection refused: max.connections.per.ip");
+                        tracing::debug!(%peer, "connection rejected: the client's IP has reached max.connections.per.ip");
                     }
                 }
             }
             Err(error) => {
                 let now: MonoMs = broker.host.mono();
-                tracing::warn!(listener = %listener_name, %error, "cannot accept a connection; trying again");
+                tracing::warn!(listener = %listener_name, %error, "failed to accept a connection; retrying");
                 broker.host.sleep_until(now.plus_ms(ACCEPT_RETRY_MS)).await;
             }
         }
     }
 }
 
-/// `None` if the quota of `ip` has room for one more. Who is turned away does not count.
+/// Returns the time until which `ip` is throttled, or `None` if its quota allows another connection. A
+/// rejected connection is not charged.
 fn throttled_until<H: Host>(broker: &Broker<H>, ip: IpAddr) -> Option<MonoMs> {
     let now = broker.host.mono();
     let bucket = broker.quotas.of_ip(&broker.image.load(), ip, now)?;
@@ -99,13 +106,14 @@ fn throttled_until<H: Host>(broker: &Broker<H>, ip: IpAddr) -> Option<MonoMs> {
     })
 }
 
-/// What `listener.name.NAME.key` says, which counts beside the plain key.
+/// Returns the limit `listener.name.<listener>.<key>`, which applies in addition to the broker-wide `<key>`.
 fn own_limit<H: Host>(broker: &Broker<H>, listener: &str, key: &str) -> usize {
     let key = format!("listener.name.{}.{key}", listener.to_lowercase());
     broker.layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
 }
 
-/// The listener's permit and the broker's, once there are both; `None` if the address has its share.
+/// Waits for a permit from both the listener and the broker. Returns `None` if the address has reached its
+/// limit.
 async fn admit<H: Host>(
     broker: &Broker<H>,
     own: &Arc<ConnectionLimits>,

@@ -1,9 +1,10 @@
-//! What seldom happens to a connection: asked about only when it has.
+//! A set of infrequent connection events that is polled only after one of them has signalled.
 //!
-//! A connection wakes for a request far more often than for its idle timer or the broker's stop, and to ask about those
-//! each time would cost a part of what a small request costs.
+//! A connection wakes for a request far more often than for its idle timer or for shutdown. Polling those
+//! futures on every wakeup would add noticeably to the cost of a small request.
 //!
-//! **Invariant:** whatever happens between two looks wakes the connection's task, and the next look sees it.
+//! **Invariant:** an event that fires between two polls wakes the connection's task, and the next poll sees
+//! it.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,7 +17,7 @@ use futures_util::stream::FuturesUnordered;
 
 use klamm_storage::partition::waker::ProduceWaker;
 
-/// The events, and who is to be woken.
+/// The pending events, and the waker of their connection.
 pub(crate) struct RareEvents<E> {
     events: FuturesUnordered<Pin<Box<dyn Future<Output = E> + Send>>>,
     waker: Arc<EventWaker>,
@@ -29,7 +30,7 @@ struct EventWaker {
 
 impl Wake for EventWaker {
     fn wake(self: Arc<Self>) {
-        // Before the wake: who wakes finds it.
+        // Set the flag before waking, so that the woken task sees it.
         self.has_event.store(true, Ordering::Release);
         self.connection.wake();
     }
@@ -41,23 +42,23 @@ impl<E> RareEvents<E> {
         Self { events: FuturesUnordered::new(), waker }
     }
 
-    /// Adds an event; the connection looks before it sleeps.
+    /// Adds an event. The connection must poll it with [`Self::take`] before it sleeps.
     pub(crate) fn push(&self, event: impl Future<Output = E> + Send + 'static) {
         self.events.push(Box::pin(event));
         self.waker.has_event.store(true, Ordering::Release);
     }
 
-    /// What has happened, one a call until there is no more.
+    /// Returns one event that has fired, or `None` if there are no more.
     pub(crate) fn take(&mut self) -> Option<E> {
         if !self.waker.has_event.load(Ordering::Relaxed) {
             return None;
         }
-        // Before the look: what happens behind it is for the next one.
+        // Clear the flag before polling, so that an event that fires afterwards is seen by the next call.
         self.waker.has_event.swap(false, Ordering::AcqRel);
         let waker = Waker::from(self.waker.clone());
         match self.events.poll_next_unpin(&mut Context::from_waker(&waker)) {
             Poll::Ready(Some(event)) => {
-                // There may be more.
+                // More events may have fired.
                 self.waker.has_event.store(true, Ordering::Release);
                 Some(event)
             }
@@ -74,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_happens_wakes_the_connection_and_is_taken_once() {
+    fn an_event_wakes_the_connection_and_is_taken_once() {
         let connection = Arc::<ProduceWaker>::default();
         let mut events = RareEvents::new(connection.clone());
         let (first, is_first) = oneshot::channel();
@@ -82,11 +83,11 @@ mod tests {
         events.push(is_first);
         events.push(is_second);
         assert_eq!(events.take(), None);
-        // The first look polls all there are, and comes back for more.
+        // The first poll polls every future and requests another wakeup. Consume that wakeup.
         let _ = connection.woken().now_or_never();
         assert_eq!(events.take(), None);
         for (number, sender) in [(1, first), (2, second)] {
-            sender.send(number).expect("it is waited for");
+            sender.send(number).expect("the receiver is alive");
             assert!(connection.woken().now_or_never().is_some());
             assert_eq!(events.take(), Some(Ok(number)));
             assert_eq!(events.take(), None);
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_happened_before_it_was_added_is_not_missed() {
+    fn an_event_that_fired_before_it_was_added_is_not_missed() {
         let mut events = RareEvents::new(Arc::<ProduceWaker>::default());
         events.push(std::future::ready(1));
         events.push(std::future::ready(2));

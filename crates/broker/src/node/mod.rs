@@ -1,7 +1,7 @@
 //! Starts and stops a node, and holds the crate's entry points.
 //!
-//! [`boot`] opens the directories and joins the cluster, [`running`] starts and stops the broker's tasks, and [`server`] wraps
-//! both in types that are not generic. This is the only module that knows all the others.
+//! [`boot`] opens the directories and joins the cluster, [`running`] starts and stops the broker's tasks, and
+//! [`server`] wraps both in non-generic types. This is the only module that depends on all the others.
 
 pub(crate) mod boot;
 pub(crate) mod bundle;

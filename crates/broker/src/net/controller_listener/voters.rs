@@ -22,14 +22,16 @@ use crate::peers::connection::{Peer, within};
 use crate::request::told;
 use klamm_host::Host;
 
-/// So long who is to vote may take to answer.
+/// The time that a prospective voter has to respond.
 const REACH_MS_MAX: u64 = 2_000;
 
 impl<H: Host> ControllerNode<H> {
-    /// Answered at the latest when this leader resigns for want of a majority.
+    /// Changes the voter set. This completes at the latest when this leader resigns because it has no
+    /// majority.
     async fn change_voters(&self, cluster_id: Option<WireStr>, change: VoterChange) -> Result<(), ApiError> {
         if let Some(other) = cluster_id.filter(|id| **id != *self.cluster_id) {
-            let message = format!("This is cluster {}, not {other}", self.cluster_id);
+            let message =
+                format!("The request is for cluster {other}, but this is cluster {}", self.cluster_id);
             return Err(ApiError::new(ErrorCode::InconsistentClusterId, message));
         }
         if let VoterChange::Add { voter, .. } = &change {
@@ -41,25 +43,27 @@ impl<H: Host> ControllerNode<H> {
         answer.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?
     }
 
-    /// A controller whose settings name no other bootstraps a new quorum whenever its disk is empty.
+    /// Rejects a second voter while this node is its own only bootstrap server. With that setting, it would
+    /// bootstrap a new quorum whenever its disk is empty.
     fn refuse_to_grow_from_a_list_of_one(&self) -> Result<(), ApiError> {
         let has_list_of_one = self.config.controller_quorum.as_ref().is_some_and(|it| it.servers.len() == 1);
         if !has_list_of_one || self.observed.borrow().voters.all.len() > 1 {
             return Ok(());
         }
         let message = format!(
-            "List all controllers in controller.quorum.bootstrap.servers of node {}, and restart it. With only itself \
-             there, it would start a second cluster after losing its disk",
+            "List all controllers in controller.quorum.bootstrap.servers of node {} and restart it. \
+             If it lists only itself, it would start a second cluster after losing its disk",
             self.config.node_id
         );
         Err(ApiError::new(ErrorCode::InvalidRequest, message))
     }
 
-    /// A voter that nobody can ask for its vote is found out now, not at the next election.
+    /// Checks that a new voter is a reachable Klamm controller, so that a problem shows now and not at the
+    /// next election.
     async fn reach(&self, voter: &Voter) -> Result<(), ApiError> {
         let is_ours =
             |name: &str| self.config.controller_listeners.first().is_some_and(|own| own.name == name);
-        // Without that listener the core refuses it.
+        // The state machine rejects a voter that lacks this listener.
         let Some((_, host, port)) = voter.endpoints.iter().find(|(name, ..)| is_ours(name)) else {
             return Ok(());
         };
@@ -67,10 +71,10 @@ impl<H: Host> ControllerNode<H> {
         let connecting = Peer::connect(&self.host, host, *port, &caller);
         let (code, why) = match within(&self.host, REACH_MS_MAX, connecting).await {
             Ok(peer) if peer.feature_level(KLAMM_CONTROLLER).is_some() => return Ok(()),
-            Ok(_) => (ErrorCode::InvalidRequest, "it is no controller of Klamm's".to_owned()),
+            Ok(_) => (ErrorCode::InvalidRequest, "it is not a Klamm controller".to_owned()),
             Err(error) => (ErrorCode::RequestTimedOut, error.to_string()),
         };
-        Err(ApiError::new(code, format!("Node {} cannot vote at {host}:{port}: {why}", voter.node)))
+        Err(ApiError::new(code, format!("Cannot add node {} at {host}:{port} as a voter: {why}", voter.node)))
     }
 
     async fn update_features(&self, command: UpdateFeatures) -> Result<(), ApiError> {
@@ -81,7 +85,8 @@ impl<H: Host> ControllerNode<H> {
                 self.change_voters(None, VoterChange::Upgrade { validate_only: command.validate_only })
                     .await?;
             } else if self.observed.borrow().voters.is_dynamic {
-                let message = "Invalid update version 0 for feature kraft.version. There is no way back.";
+                let message =
+                    "Invalid update version 0 for feature kraft.version. This feature cannot be downgraded.";
                 return Err(ApiError::new(ErrorCode::InvalidUpdateVersion, message));
             }
         }

@@ -1,9 +1,10 @@
-//! Whether brokers live, beyond what they say: a process that is gone is found out at once, and one that is only slow keeps
+//! Detects dead brokers. A process that has exited is fenced immediately, while one that is merely slow keeps
 //! its session.
 //!
-//! Where no connection of a broker is here, because it has closed or because this controller has just begun to lead, its
-//! listener is tried: refused where it was once accepted, it has no process behind it. An address that this controller never
-//! reached says nothing.
+//! If a broker has no connection to this controller, because the connection closed or this controller has
+//! just become the leader, the controller probes the broker's listener. A refused connection to an address
+//! that accepted one earlier means that the process has exited. An address that this controller has never
+//! reached proves nothing.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -16,12 +17,12 @@ use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId};
 use super::ControllerNode;
 use klamm_host::Host;
 
-/// Between two looks while nothing happens.
+/// The interval between checks when no connection closes.
 const LOOK_INTERVAL_MS: u64 = 250;
-/// So long a listener may take to accept.
+/// The time that a listener has to accept a probe.
 const ACCEPT_MS_MAX: u64 = 500;
 
-/// What comes of trying a listener.
+/// The result of connecting to a broker's listener.
 #[derive(PartialEq, Eq)]
 pub(super) enum Found {
     Accepted,
@@ -29,17 +30,18 @@ pub(super) enum Found {
     Nothing,
 }
 
-/// Attempts to reach a process's listener, which may be behind a firewall.
+/// The maximum number of initial probes of a process, whose listener may be behind a firewall.
 const ATTEMPTS_MAX: usize = 3;
 
-/// Of each process how often its listener was tried in vain; `None` once it has accepted a connection from here.
+/// The number of failed probes for each broker process, or `None` once a probe has succeeded.
 type Reached = BTreeMap<(NodeId, BrokerEpoch), Option<usize>>;
 
-/// What decides whether a fenced replica may keep its place in an ISR. The partitions are scanned only when it changes.
+/// The state that determines whether a fenced replica may stay in an ISR. The partitions are scanned only
+/// when it changes.
 #[derive(PartialEq, Eq)]
 struct Membership {
     controller_epoch: LeaderEpoch,
-    /// Each broker's process, and whether it is active.
+    /// Each broker's epoch, and whether the broker is active.
     brokers: Vec<(BrokerEpoch, bool)>,
     silent: Vec<NodeId>,
 }
@@ -52,7 +54,8 @@ impl Membership {
     }
 }
 
-/// Fences who is gone, while this node decides; every controller learns whom it reaches.
+/// Fences dead brokers while this node is the active controller. Standby controllers only record which
+/// listeners they can reach.
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
     let mut reached = Reached::new();
     let mut checked: Option<Membership> = None;
@@ -72,18 +75,18 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
             (liveness.overdue(now, &image), unconnected)
         });
         let mut gone: Vec<(BrokerIdentity, &str)> = Vec::new();
-        gone.extend(overdue.map(|broker| (broker, "it has been silent for its session")));
+        gone.extend(overdue.map(|broker| (broker, "its session timed out without a heartbeat")));
         for broker in
             unconnected.iter().filter(|broker| reached.get(&(broker.id, broker.epoch)) == Some(&None))
         {
             if attempt(&node.host, broker).await == Found::Refused {
                 let identity = BrokerIdentity { node: broker.id, epoch: broker.epoch };
-                gone.push((identity, "its process is gone"));
+                gone.push((identity, "its listener refuses connections, so its process has exited"));
             }
         }
         for (broker, why) in gone {
-            tracing::warn!(broker = %broker.node, "fencing a broker: {why}");
-            // Whoever leads next looks itself.
+            tracing::warn!(broker = %broker.node, "fencing broker: {why}");
+            // Errors are ignored, because the next leader performs the same check.
             let _ = active.ask(questions::fence_silent_broker(broker, node.silent_brokers())).await;
         }
         let membership = Membership::of(&node, active.epoch);
@@ -95,7 +98,8 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
     }
 }
 
-/// Tries the listeners of processes that were not tried before.
+/// Probes the listeners of broker processes that have not been reached yet, up to [`ATTEMPTS_MAX`] times
+/// each.
 async fn reach_new<H: Host>(node: &ControllerNode<H>, image: &MetadataImage, reached: &mut Reached) {
     let key = |broker: &BrokerRegistration| (broker.id, broker.epoch);
     let unfenced: Vec<_> = image.brokers().values().filter(|broker| !broker.is_fenced).collect();
@@ -109,7 +113,7 @@ async fn reach_new<H: Host>(node: &ControllerNode<H>, image: &MetadataImage, rea
     }
 }
 
-/// Tries where a broker listens.
+/// Tries to connect to a broker's first listener.
 pub(super) async fn attempt<H: Host>(host: &H, broker: &BrokerRegistration) -> Found {
     let Some(endpoint) = broker.endpoints.first() else { return Found::Nothing };
     tokio::select! { biased;

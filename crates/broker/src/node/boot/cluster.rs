@@ -1,6 +1,7 @@
-//! Which cluster a node belongs to, and its directories with it.
+//! Determines which cluster a node belongs to, and opens its directories for that cluster.
 //!
-//! **Invariant:** a directory is taken for no cluster that neither a controller nor whoever founds it has named.
+//! **Invariant:** a directory is only formatted with a cluster id that comes from a controller or from the
+//! operator who bootstraps the cluster.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,14 +26,17 @@ use crate::security::Caller;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
-/// Controllers, as an endpoint type of DescribeCluster, which knows them from this version on (KIP-919).
+/// The DescribeCluster endpoint type for controllers (KIP-919).
 const CONTROLLERS: i8 = 2;
+/// The first DescribeCluster version that has endpoint types.
 const DESCRIBE_VERSION_MIN: i16 = 1;
-/// Between two rounds of questions to all controllers.
+/// The delay between two attempts to contact all controllers.
 const ASK_RETRY_MS: u64 = 500;
 
-/// The id of a broker's cluster: what its directories say, else the controllers. Who does not answer is given time; what
-/// no waiting mends is told at once.
+/// Returns a broker's cluster id, from its directories or else from the controllers.
+///
+/// An unreachable controller is retried until `deadline`. An error that waiting cannot fix is returned
+/// immediately.
 pub(super) async fn cluster_of<H: Host>(
     host: &H,
     config: &BrokerConfig,
@@ -50,12 +54,15 @@ pub(super) async fn cluster_of<H: Host>(
         if !may_pass || host.mono() >= deadline {
             return Err(StartError::NoController { servers: named(&quorum.servers), reason });
         }
-        progress.set(format!("waiting for one of the controllers {}; {reason}", named(&quorum.servers)));
+        progress.set(format!(
+            "waiting for one of the controllers {} to respond; {reason}",
+            named(&quorum.servers)
+        ));
         host.sleep_until(host.mono().plus_ms(ASK_RETRY_MS)).await;
     }
 }
 
-/// The id that this node knows, or else `found`; they must not differ.
+/// Returns this node's cluster id, or else the one that `controller` reports. Fails if the two differ.
 pub(super) async fn agreed_cluster<H: Host>(
     host: &H,
     config: &BrokerConfig,
@@ -69,7 +76,7 @@ pub(super) async fn agreed_cluster<H: Host>(
     }
 }
 
-/// How a node follows the metadata log of its cluster.
+/// Returns the settings with which a node follows its cluster's metadata log.
 pub(super) fn observer_settings(
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
@@ -88,7 +95,7 @@ pub(super) fn observer_settings(
     }
 }
 
-/// Where its copy of that log is.
+/// Returns the settings of the node's own replica of the metadata log.
 pub(super) fn log_settings(
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
@@ -104,16 +111,17 @@ pub(super) fn log_settings(
     }
 }
 
-/// The quorum that this node's metadata directory has known.
+/// Reads which kind of quorum this node's metadata directory belongs to.
 pub(super) async fn read_past<H: Host>(host: &H, config: &BrokerConfig) -> Result<Past, StartError> {
     let disk = host.disk();
     let dir = config.metadata_log_dir.join(METADATA_DIRECTORY);
     Ok(host.offload(Pool::Flush, move || Past::read(&*disk, &dir)).await?)
 }
 
-/// What the directories say, or the environment for new ones.
+/// Returns the cluster id stored in the directories or, for new directories, the configured one.
 async fn known_cluster<H: Host>(host: &H, config: &BrokerConfig) -> Option<String> {
-    let (disk, mut paths) = (host.disk(), config.log_dirs.clone());
+    let disk = host.disk();
+    let mut paths = config.log_dirs.clone();
     paths.push(config.metadata_log_dir.clone());
     let of_disk = host.offload(Pool::Flush, move || {
         let read = |path| meta_properties::read(&*disk, path).ok().flatten();
@@ -122,21 +130,22 @@ async fn known_cluster<H: Host>(host: &H, config: &BrokerConfig) -> Option<Strin
     of_disk.await.or_else(|| config.cluster_id.clone())
 }
 
-/// A controller that answers.
+/// A controller that responded, and what it reported.
 pub(super) struct Found {
     pub(super) server: HostPort,
     pub(super) cluster_id: String,
-    /// It is not one of Apache Kafka's.
+    /// Whether it is a Klamm controller, as opposed to one of Apache Kafka.
     pub(super) is_ours: bool,
-    /// The voters that it knows.
+    /// The voters that the controller knows of.
     pub(super) voters: Vec<(NodeId, HostPort)>,
-    /// Its log names them.
+    /// Whether the quorum is dynamic, with its voters recorded in the log.
     pub(super) is_dynamic: bool,
-    /// The quorum's leader, if it knows one.
+    /// The leader of the quorum, if the controller knows of one.
     pub(super) leader: Option<NodeId>,
 }
 
-/// The first of `servers` that answers; or what the last one said, and whether another time may help.
+/// Returns the first of `servers` that responds as a controller. Otherwise returns the last server's error,
+/// and whether a retry may help.
 pub(super) async fn ask_controllers<H: Host>(
     host: &H,
     quorum: &ControllerQuorum,
@@ -144,7 +153,7 @@ pub(super) async fn ask_controllers<H: Host>(
     servers: &[HostPort],
 ) -> Result<Found, (String, bool)> {
     let request = DescribeClusterRequest { endpoint_type: CONTROLLERS, ..Default::default() };
-    let mut refused = ("nobody answers".to_owned(), false);
+    let mut refused = ("no controller responded".to_owned(), false);
     for server in servers {
         let asking = async {
             let peer = Peer::connect(host, &server.host, server.port, caller).await?;
@@ -168,9 +177,9 @@ pub(super) async fn ask_controllers<H: Host>(
                     });
                 }
                 ErrorCode::MismatchedEndpointType => {
-                    (format!("{server} is a listener of a broker"), refused.1)
+                    (format!("{server} is a listener of a broker, not of a controller"), refused.1)
                 }
-                error => (format!("{server} answers {}", error.name()), refused.1),
+                error => (format!("{server} responded with {}", error.name()), refused.1),
             },
             Err(error) => (format!("{server}: {error}"), true),
         };
@@ -186,15 +195,18 @@ fn address(server: &HostPort) -> Address {
     Address { host: server.host.clone(), port: server.port }
 }
 
-/// Opens the directories in `paths`, and makes new ones this cluster's.
+/// Opens the directories in `paths`, and formats new ones for the cluster.
 pub(super) async fn open<H: Host>(
     host: &H,
     config: &BrokerConfig,
     paths: &[PathBuf],
     cluster_id: String,
 ) -> Result<Arc<LogDirs>, StartError> {
-    let (disk, drawing, node) = (host.disk(), host.clone(), config.node_id);
-    let (paths, metadata_path) = (paths.to_vec(), config.metadata_log_dir.clone());
+    let disk = host.disk();
+    let drawing = host.clone();
+    let node = config.node_id;
+    let paths = paths.to_vec();
+    let metadata_path = config.metadata_log_dir.clone();
     let opened = host.offload(Pool::Flush, move || {
         let draw = || draw_uuid(&drawing);
         let dirs = LogDirs::open(disk, &paths, &metadata_path, node, Some(&cluster_id), draw)?;

@@ -1,4 +1,4 @@
-//! A node that is a controller and no broker: it votes, and decides for others.
+//! A dedicated controller: a node that takes part in the quorum but is not a broker.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,30 +18,31 @@ use crate::security::Security;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
-/// A controller that takes part in its quorum; [`RunningController::stop`] ends it.
+/// A running dedicated controller. Use [`RunningController::stop`] to stop it.
 pub struct RunningController<H: Host> {
     host: H,
     node: NodeId,
     address: (String, SocketAddr),
-    /// Locked as long as this is here.
+    /// The directories, which stay locked for as long as this value exists.
     dirs: Arc<LogDirs>,
     member: MemberHandle,
     observed: watch::Receiver<Observed>,
 }
 
 impl<H: Host> RunningController<H> {
-    /// Starts a controller; it answers others when this returns, whether there is a majority or not.
+    /// Starts a controller. When this returns, the controller serves requests, even if the quorum has no
+    /// majority yet.
     ///
     /// # Errors
-    /// [`StartError`] says what is wrong and what to do.
+    /// Returns a [`StartError`] that describes the problem and how to fix it.
     ///
     /// # Panics
-    /// For the configuration of a node that is also a broker.
+    /// Panics if `config` is for a node that is also a broker.
     pub async fn start(host: H, config: &BrokerConfig, progress: &Progress) -> Result<Self, StartError> {
-        let quorum = config.controller_quorum.as_ref().expect("a controller has a quorum");
-        let voter = quorum.voter.as_ref().expect("a controller votes");
+        let quorum = config.controller_quorum.as_ref().expect("a controller's configuration has a quorum");
+        let voter = quorum.voter.as_ref().expect("a controller's configuration has voter settings");
         let security = Security::open(&host, config).await?;
-        // The others are for brokers.
+        // Only brokers use the other log directories.
         let paths = [config.metadata_log_dir.clone()];
         let voting =
             progress.tell_during(&host, vote(&host, config, (quorum, voter), &security, &paths, progress));
@@ -49,7 +50,8 @@ impl<H: Host> RunningController<H> {
         let filled = dirs.clone();
         host.offload(Pool::Flush, move || filled.fill_reserves()).await;
         if security.can_reload() {
-            let (config, observed) = (config.clone(), observed.clone());
+            let config = config.clone();
+            let observed = observed.clone();
             let layers =
                 move || observed.has_changed().ok().map(|_| layers_of(&config, &observed.borrow().image));
             host.spawn("stores", security.follow(host.clone(), layers));
@@ -57,49 +59,49 @@ impl<H: Host> RunningController<H> {
         Ok(Self { host, node: config.node_id, address, dirs, member, observed })
     }
 
-    /// The cluster's id.
+    /// Returns the cluster id.
     #[must_use]
     pub fn cluster_id(&self) -> &str {
         self.dirs.cluster_id()
     }
 
-    /// This node's id.
+    /// Returns this node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.node
     }
 
-    /// This node as a voter.
+    /// Returns this node's identity as a voter.
     #[must_use]
     pub fn key(&self) -> ReplicaKey {
         ReplicaKey { node: self.node, directory: self.dirs.metadata_directory_id() }
     }
 
-    /// The listener's name, and the address that it is bound to.
+    /// Returns the listener's name and the address that it is bound to.
     #[must_use]
     pub fn address(&self) -> &(String, SocketAddr) {
         &self.address
     }
 
-    /// What it knows of the cluster, from here on.
+    /// Returns a receiver of this controller's view of the cluster.
     #[must_use]
     pub fn observed(&self) -> watch::Receiver<Observed> {
         self.observed.clone()
     }
 
-    /// Returns when the controller cannot go on, and says why.
+    /// Waits until the controller cannot continue, and returns the reason.
     pub async fn lost(&self) -> String {
         let mut observed = self.observed.clone();
         while observed.changed().await.is_ok() {}
         observed.borrow().failure.clone().unwrap_or_else(|| "the metadata log failed".to_owned())
     }
 
-    /// Has others lead, and closes the log. True if that was done cleanly.
+    /// Hands over leadership and closes the log. Returns whether the shutdown was clean.
     pub async fn stop(self) -> bool {
         let Ok(replica) = self.member.stop().await else { return false };
         let closed = self.host.offload(Pool::Flush, move || replica.close()).await;
         if let Err(error) = &closed {
-            tracing::error!(%error, "not stopped cleanly: the next start will recover");
+            tracing::error!(%error, "the shutdown was not clean; the next start will run recovery");
         }
         closed.is_ok()
     }

@@ -1,4 +1,4 @@
-//! Why a broker does not start, and what to do about it.
+//! Startup errors. Each message says what failed and how to fix it.
 
 use std::collections::BTreeSet;
 
@@ -10,172 +10,180 @@ use crate::kraft::error::MetadataError;
 use crate::security::SecurityError;
 use klamm_storage::log_dirs::LogDirsError;
 
-/// Why a broker does not start.
+/// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address cannot be listened on.
+    /// A listener cannot bind its address.
     #[error("cannot listen on {name}://{address}: {source}; {hint}")]
     Listen {
         /// The listener's name.
         name: String,
-        /// As configured.
+        /// The configured address.
         address: String,
-        /// What the system said.
+        /// The error from the operating system.
         source: std::io::Error,
-        /// What to do.
+        /// Advice for the operator.
         hint: &'static str,
     },
-    /// TLS, logins or rights.
+    /// TLS, authentication or authorization cannot be set up.
     #[error(transparent)]
     Security(#[from] SecurityError),
-    /// First users come with a cluster's first records.
+    /// An initial SCRAM user was given, but the cluster was already bootstrapped without it.
     #[error(
-        "--add-scram is for the first start, and this cluster has begun without the user {0:?}; leave the option out, \
-         and add users by kafka-configs.sh"
+        "--add-scram applies only to a cluster's first start, and this cluster was created without \
+         the user {0:?}; remove the option and add the user with kafka-configs.sh"
     )]
     NotFirst(String),
-    /// The log directories.
+    /// The log directories cannot be opened.
     #[error(transparent)]
     LogDirs(#[from] LogDirsError),
-    /// The metadata log.
+    /// The metadata log cannot be used.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// There is no room for what a start writes.
+    /// There is not enough disk space for the writes that startup needs.
     #[error(
-        "{0}; a start needs a few MiB on this disk, and what was kept for it is used up: make room there, for instance by \
-         moving a partition's directory into another one of log.dirs, and start again"
+        "{0}; startup needs a few MiB on this disk, and the reserve file is used up. Free some disk \
+         space, for example by moving a partition's directory to another directory in log.dirs, and \
+         restart"
     )]
     Full(MetadataError),
-    /// The controller refuses to let this node register.
-    #[error("the controller refuses this node: {0:?}")]
+    /// The controller rejected this node's registration.
+    #[error("the controller rejected this node: {0:?}")]
     Refused(ApiError),
-    /// No controller of the cluster to join tells what a broker must know.
+    /// No controller provided the information that the broker needs to join the cluster.
     #[error(
-        "cannot join the cluster of {servers}: {reason}; name its controllers, which are not its brokers' listeners, in \
-         controller.quorum.bootstrap.servers or controller.quorum.voters"
+        "cannot join the cluster through {servers}: {reason}; check that \
+         controller.quorum.bootstrap.servers or controller.quorum.voters lists the controllers' \
+         listeners, not the brokers'"
     )]
     NoController {
-        /// Who was asked.
+        /// The controllers that were contacted.
         servers: String,
-        /// What came of it last.
+        /// The last failure.
         reason: String,
     },
-    /// Nobody has said which cluster this is.
+    /// The cluster id is unknown.
     #[error(
-        "this node is one of several controllers, none of the others answers, and its directories belong to no cluster yet; \
-         to found one, start all of its nodes with the same id, which may stay where it is:\n  \
-         klamm serve --config FILE --cluster-id {id}"
+        "this node is one of several controllers, none of the others responds, and its directories \
+         belong to no cluster yet. To bootstrap a new cluster, start all of its nodes with the same \
+         id (the option can stay for later starts):\n  klamm serve --config FILE --cluster-id {id}"
     )]
     NoClusterId {
-        /// One that is free.
+        /// A newly generated id that the operator can use.
         id: String,
     },
-    /// Klamm votes with controllers of its own only.
+    /// The quorum has Apache Kafka controllers, with which Klamm controllers cannot share a quorum.
     #[error(
-        "{server} is a controller of Apache Kafka, and Klamm does not vote with those; \
-         to join that cluster set process.roles=broker"
+        "{server} is a controller of Apache Kafka, and Klamm controllers cannot share a quorum with \
+         Kafka's; to join that cluster as a broker, set process.roles=broker"
     )]
     KafkasQuorum {
-        /// Where that controller is.
+        /// The address of the Kafka controller.
         server: String,
     },
-    /// A static quorum's voters are the same on every node, at every start.
+    /// The configured voters differ from those of the static quorum. They must be the same on every node and
+    /// at every start.
     #[error(
-        "{who} has the voters {known:?}, and controller.quorum.voters names {configured:?} here; name the same. Voters can \
-         change after kafka-features.sh upgrade --feature kraft.version=1"
+        "{who} has the voters {known:?}, and controller.quorum.voters names {configured:?} here; set \
+         controller.quorum.voters to the same value on every node. To change the voters, first run \
+         kafka-features.sh upgrade --feature kraft.version=1"
     )]
     OtherVoters {
-        /// Another controller, or this one's directory.
+        /// Where the other voters were found: another controller, or this node's directory.
         who: String,
-        /// Its voters.
+        /// The voters found there.
         known: BTreeSet<i32>,
-        /// Those of the settings.
+        /// The configured voters.
         configured: BTreeSet<i32>,
     },
-    /// Another controller has this node's id.
+    /// Another running controller has this node's id.
     #[error(
-        "a controller with node.id={node} is alive in cluster {cluster_id}, at {at}; choose another node.id, with log \
-         directories of its own, or stop that controller first"
+        "a controller with node.id={node} is alive in cluster {cluster_id}, at {at}; choose another \
+         node.id with separate log directories, or stop that controller first"
     )]
     Twin {
-        /// The id.
+        /// The node id.
         node: NodeId,
-        /// The cluster's.
+        /// The cluster id.
         cluster_id: String,
-        /// Where that controller listens.
+        /// The address of the other controller.
         at: String,
     },
-    /// The node would bootstrap a cluster of its own, although its settings name another node as the controller.
+    /// The node would bootstrap a separate cluster, although its settings name another node as the
+    /// controller.
     #[error(
-        "controller.quorum.bootstrap.servers names only {server}, which is not this node alone, so this node would start a \
-         cluster of its own. For a cluster, list every controller there by a name of its own, in the same order on all \
-         nodes. For a single node, remove the setting"
+        "controller.quorum.bootstrap.servers names only {server}, which does not uniquely identify \
+         this node, so this node would start a separate cluster. To run a cluster, list every \
+         controller there under its own host name, in the same order on all nodes. To run a single \
+         node, remove the setting"
     )]
     NotTheSoleController {
         /// The setting's only entry.
         server: String,
     },
-    /// This node is the only voter of its own log, and the controllers that its settings name form another quorum.
+    /// This node is the only voter of its own log, and the configured controllers form a different quorum.
     #[error(
-        "this node is the only voter of its own metadata log, but {server} belongs to another quorum, so there are two \
-         clusters with one id. Empty the directories of the nodes whose data you give up, and start them again"
+        "this node is the only voter of its own metadata log, but {server} belongs to another quorum, \
+         so two clusters have the same id. Decide which cluster's data to discard, empty the \
+         directories of its nodes, and restart them"
     )]
     RivalQuorum {
         /// A controller of the other quorum.
         server: String,
     },
-    /// The node had to give up while it was starting.
+    /// A fatal error occurred during startup.
     #[error("{0}")]
     Lost(String),
-    /// Nothing says where other nodes reach this controller.
+    /// The settings do not say at which address other nodes can reach this controller.
     #[error(
         "{name} listens on every interface, and controller.quorum.bootstrap.servers does not name this machine; add \
          {name}://HOST:{port} to advertised.listeners"
     )]
     NoOwnAddress {
-        /// The listener.
+        /// The listener's name.
         name: String,
-        /// Its port.
+        /// The listener's port.
         port: u16,
     },
-    /// The directories were another cluster's.
+    /// The directories belong to a different cluster than the controllers do.
     #[error(
-        "the log directories belong to cluster {known}, and {servers} to cluster {theirs}; name new directories in log.dirs, \
-         and no other --cluster-id than theirs, or the controllers of {known}"
+        "the log directories belong to cluster {known}, but {servers} belongs to cluster {theirs}. To \
+         join {theirs}, set log.dirs to new directories, and omit --cluster-id or set it to that id. \
+         To stay in {known}, configure that cluster's controllers"
     )]
     OtherCluster {
-        /// The directories'.
+        /// The cluster id of the directories.
         known: String,
-        /// The controllers'.
+        /// The cluster id of the controllers.
         theirs: String,
-        /// Who was asked.
+        /// The controllers that were contacted.
         servers: String,
     },
-    /// Another process has this node's id.
+    /// Another running broker has this node's id.
     #[error(
-        "a broker with node.id={node} is alive in cluster {cluster_id}{at}; choose another node.id, with log directories of \
-         its own, or stop that broker first"
+        "a broker with node.id={node} is alive in cluster {cluster_id}{at}; choose another node.id \
+         with separate log directories, or stop that broker first"
     )]
     Taken {
-        /// The id.
+        /// The node id.
         node: NodeId,
-        /// The cluster's.
+        /// The cluster id.
         cluster_id: String,
-        /// Where that broker listens.
+        /// The other broker's address as a suffix for the message, or an empty string if it is unknown.
         at: String,
     },
-    /// The cluster relies on what this build does not do.
+    /// The cluster uses a feature that this node does not support.
     #[error("cluster {cluster_id} {what}")]
     Unfit {
-        /// The cluster's id.
+        /// The cluster id.
         cluster_id: String,
-        /// What, and what to change.
+        /// The unsupported feature, and what to change.
         what: String,
     },
 }
 
 impl StartError {
-    /// Says what to do about a full disk.
+    /// Converts an error that a full disk caused into one that says how to free space.
     pub(crate) fn with_advice(self) -> Self {
         match self {
             Self::Metadata(error) if error.is_full() => Self::Full(error),
@@ -187,12 +195,13 @@ impl StartError {
     pub(crate) fn cannot_listen(listener: &Listener, source: std::io::Error) -> Self {
         let hint = match source.kind() {
             std::io::ErrorKind::AddrInUse => {
-                "the port is in use: stop who has it, or choose another by --set listeners=PLAINTEXT://HOST:PORT"
+                "the port is in use: stop the process that uses it, or choose another port with --set \
+                 listeners=PLAINTEXT://HOST:PORT"
             }
             std::io::ErrorKind::PermissionDenied => {
-                "choose a port above 1023, or give the process the right to it"
+                "choose a port above 1023, or allow the process to bind privileged ports"
             }
-            _ => "name an address of this machine in listeners",
+            _ => "set listeners to an address of this machine",
         };
         Self::Listen { name: listener.name.clone(), address: listener.bind.to_string(), source, hint }
     }

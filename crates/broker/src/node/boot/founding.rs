@@ -1,7 +1,7 @@
-//! Starts a single node, which is a KRaft quorum of one.
+//! Starts a standalone node, which is a KRaft quorum of one.
 //!
-//! It runs the same metadata log as a controller in a cluster. It opens no controller port and sends no heartbeats: the
-//! broker calls its controller directly, and registers and unfences itself.
+//! The node runs the same metadata log as a controller in a cluster. It opens no controller port and sends no
+//! heartbeats: the broker calls its controller directly, and registers and unfences itself.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -35,10 +35,11 @@ use crate::security::Caller;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
-/// The value of all quorum timeouts. None of them ever expires, because the only voter has no other node to wait for.
+/// The value of all quorum timeouts. None of them ever expires, because the only voter has no other node to
+/// wait for.
 const QUORUM_TIMEOUT_MS: u64 = 2_000;
 
-/// Prepares everything that the node needs before it serves. `bound` are the listeners' addresses.
+/// Prepares everything that the node needs before it serves. `bound` holds the listeners' addresses.
 pub(super) async fn found<H: Host>(
     host: &H,
     config: &BrokerConfig,
@@ -56,7 +57,7 @@ pub(super) async fn found<H: Host>(
     };
     let (active, identity) = match registered.await {
         Ok(registered) => registered,
-        // A failure of the log is the cause of whatever else went wrong.
+        // If the log failed, report that failure, because it is the root cause.
         Err(error) => return Err(member.stop().await.map_or_else(StartError::from, |_| error)),
     };
     let image = observed.borrow().image.clone();
@@ -67,7 +68,8 @@ pub(super) async fn found<H: Host>(
     Ok(Booted { published, member, follower, controller, identity, dirs, coordinators, membership: None })
 }
 
-/// True for a loopback or wildcard address that cannot split a cluster: it has this node's port, or no cluster id is given.
+/// Returns whether `server` is a loopback or wildcard address that cannot split a cluster, because it has
+/// this node's port or no cluster id is configured.
 fn is_harmless(config: &BrokerConfig, server: &HostPort) -> bool {
     let address = server.host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     let is_localhost =
@@ -78,8 +80,10 @@ fn is_harmless(config: &BrokerConfig, server: &HostPort) -> bool {
     is_local && is_own_port || is_loopback && config.cluster_id.is_none()
 }
 
-/// Kafka grows a quorum by giving every node the first controller as its only bootstrap server. Each of those nodes would
-/// become a cluster of its own here.
+/// Fails if a new node's only bootstrap server is another node.
+///
+/// Kafka grows a quorum by giving every node the first controller as its only bootstrap server. In Klamm,
+/// each of those nodes would become a separate cluster.
 async fn refuse_another_controller<H: Host>(host: &H, config: &BrokerConfig) -> Result<(), StartError> {
     let Some(server) = &config.sole_controller else { return Ok(()) };
     if read_past(host, config).await? != Past::Empty
@@ -91,8 +95,8 @@ async fn refuse_another_controller<H: Host>(host: &H, config: &BrokerConfig) -> 
     Err(StartError::NotTheSoleController { server: server.to_string() })
 }
 
-/// Locks the directories, and checks that this node may lead their metadata log. Nothing is written before that check.
-/// Also returns this node as a voter.
+/// Locks the directories, and checks that this node may lead their metadata log. Nothing is written before
+/// that check. Also returns this node's voter identity.
 async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<(Standalone, Voter), StartError> {
     let disk = host.disk();
     let paths = config.log_dirs.clone();
@@ -123,7 +127,7 @@ async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<(Standalone, V
             past::found(&*disk, &dirs.metadata_path(), voter.clone(), now)?;
             voter
         } else {
-            // The recorded endpoints stay, because they only matter if Kafka or a cluster takes the directory over.
+            // Keep the recorded endpoints. They only matter if Kafka or a cluster takes over the directory.
             inspected
                 .voters()
                 .first()
@@ -189,7 +193,8 @@ impl<'a> StartingController<'a> {
     ) -> Result<Self, StartError> {
         let active = member.active().wait_for(Option::is_some).await.ok().and_then(|active| active.clone());
         let this = Self { active: active.ok_or(MetadataError::Gone)?, observed };
-        // The controller begins with commands of its own. This one changes nothing, and completes after them.
+        // The controller first runs its startup commands. This command changes nothing, and completes after
+        // them.
         this.ask(questions::abort_open_transaction()).await?.map_err(StartError::Refused)?;
         if this.image().is_empty() {
             return Err(MetadataError::NoSpace.into());
@@ -217,7 +222,7 @@ impl<'a> StartingController<'a> {
             directories: dirs.online(),
             cordoned: dirs.cordoned(),
             previous_epoch: dirs.previous_epoch(),
-            // This process holds the lock on the directories, so the previous one has ended.
+            // This process holds the lock on the directories, so the previous process has exited.
             replaces_dead: true,
             silent_brokers: Vec::new(),
         };
@@ -242,7 +247,8 @@ impl<'a> StartingController<'a> {
         }
         if !known.is_empty() && !config.protocols.values().any(|protocol| protocol.has_sasl()) {
             tracing::warn!(
-                "this cluster has users, and no listener asks for a login; is --secure or a setting missing?"
+                "this cluster has SCRAM users, but no listener requires authentication; check whether \
+                 --secure or a listener setting is missing"
             );
         }
         Ok(())

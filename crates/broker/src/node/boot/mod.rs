@@ -1,6 +1,6 @@
-//! From a configuration to a broker that may serve: directories, metadata, partitions.
+//! Broker startup: opens the log directories, loads the metadata and opens the partitions.
 //!
-//! **Invariant:** nothing is written before the directories are known to be this node's.
+//! **Invariant:** nothing is written before the directories are known to belong to this node.
 
 mod cluster;
 mod dedicated;
@@ -28,7 +28,7 @@ pub use recovery::{QuorumRecovery, RecoveryError};
 pub use registration::new_cluster_id;
 pub(crate) use serving::Booted;
 
-/// Everything up to serving. `bound` are the listeners' addresses.
+/// Prepares everything that the broker needs before it serves. `bound` holds the listeners' addresses.
 pub(crate) async fn boot<H: Host>(
     host: &H,
     config: &BrokerConfig,
