@@ -1,8 +1,9 @@
-//! A broker of a cluster with several nodes: it learns the metadata, registers, and opens what the cluster has given it. If
-//! it is a controller, too, it takes its place among them first.
+//! Starts a broker in a multi-node cluster. The broker fetches the metadata, registers, and opens the
+//! partitions that are assigned to it. If the node is also a controller, it joins the quorum first.
 //!
-//! It serves once it is unfenced, which it asks for when its listeners are open ([`Membership`](crate::kraft::membership)). Waits for
-//! controllers as long as `initial.broker.registration.timeout.ms`, and says for whom.
+//! The broker serves once it is unfenced, which it requests when its listeners are open (see
+//! [`Membership`](crate::kraft::membership)). Startup waits for the controllers for up to
+//! `initial.broker.registration.timeout.ms`, and reports what it is waiting for.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -37,16 +38,16 @@ use crate::security::Security;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
-/// Between two attempts.
+/// The delay between registration attempts.
 const REGISTER_RETRY_MS: u64 = 500;
-/// So long a broker that is taken for alive may take to answer.
+/// The time that another broker with this node's id has to accept a probe.
 const ALIVE_MS_MAX: u64 = 2_000;
-/// So long a broker waits until its controller is a voter.
+/// How long the broker waits for its own controller to become a voter.
 const VOTE_MS_MAX: u64 = 10_000;
-const NO_LEADER_ADVICE: &str = ". A new cluster needs all its controllers. If most of them have lost their disks, see \
-                                `klamm quorum recover --help`";
+const NO_LEADER_ADVICE: &str = ". A new cluster needs all of its controllers to be running. If a majority of them have lost their \
+     disks, see `klamm quorum recover --help`";
 
-/// Everything up to serving. `bound` are the listeners' addresses.
+/// Prepares everything that the broker needs before it serves. `bound` holds the listeners' addresses.
 pub(super) async fn join<H: Host>(
     host: &H,
     config: &BrokerConfig,
@@ -75,7 +76,7 @@ pub(super) async fn join<H: Host>(
     let has_caught_up = |observed: &Observed| {
         if let Some(why) = observed.not_ready_because() {
             let advice = if observed.leader.is_none() { NO_LEADER_ADVICE } else { "" };
-            progress.set(format!("{why}; asking {}{advice}", named(&quorum.servers)));
+            progress.set(format!("{why}; contacting {}{advice}", named(&quorum.servers)));
         }
         observed.has_caught_up
     };
@@ -105,7 +106,7 @@ pub(super) async fn join<H: Host>(
     );
     let controller = Arc::new(controller);
     let mut node = registration(host, config, bound);
-    // Kafka's controllers would only warn of it.
+    // Register this feature only with Klamm controllers. Kafka's would only log a warning about it.
     let are_ours = quorum.voter.is_some()
         || image.controllers().values().all(|it| it.features.contains_key(KLAMM_CONTROLLER));
     if are_ours && TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed
@@ -129,10 +130,10 @@ pub(super) async fn join<H: Host>(
         progress.set("reporting the replicas that were lost with a log directory");
         report_lost(host, &client, identity, &lost, deadline).await?;
     }
-    // By what was before its registration this broker would lead what others lead by now
-    // (`replication/tests/simulation.rs`).
+    // Wait for an image that includes this registration. With an older image, this broker could lead
+    // partitions that other brokers have taken over (see `replication/tests/simulation.rs`).
     let knows_this = |observed: &Observed| {
-        // A replica's new directory is reported only if the image names another one.
+        // A replica's new directory is reported only if the image names a different one.
         let is_reported = |place: &ReplicaPlace| {
             let partition = observed.image.partition(place.topic, place.partition);
             partition.is_none_or(|it| {
@@ -152,8 +153,11 @@ pub(super) async fn join<H: Host>(
     Ok(Booted { published, member, follower, controller: client, identity, dirs, coordinators, membership })
 }
 
-/// The replicas that have no log here, after a start with other log directories than `image` knows. The controller finds
-/// most of them by their directory, but a partition may have been moved without its knowing.
+/// Returns the replicas that have no local log after a start with different log directories than `image`
+/// records.
+///
+/// The controller identifies most of them by their directory, but a partition may have been moved without its
+/// knowledge.
 fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<ReplicaPlace> {
     let Some(earlier) = image.broker(node).filter(|_| image.metadata_version().has_directories()) else {
         return Vec::new();
@@ -161,7 +165,8 @@ fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<Rep
     let online = dirs.online();
     let has_changed = earlier.directories.len() != online.len()
         || !online.iter().all(|id| earlier.directories.contains(id));
-    // The start that registered the new directories may have ended before its report.
+    // An earlier start may have registered the new directories and then ended before it reported the lost
+    // replicas.
     let is_gone = |id: DirectoryId| {
         ![DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&id) && !online.contains(&id)
     };
@@ -192,20 +197,21 @@ async fn report_lost<H: Host>(
             Err(Unanswered::TimedOut) if host.mono() < deadline => {}
             Err(error) => {
                 let reason = error.to_string();
-                return Err(StartError::NoController { servers: "the quorum's leader".to_owned(), reason });
+                return Err(StartError::NoController { servers: "the quorum leader".to_owned(), reason });
             }
         }
     }
 }
 
-/// Who is told that three nodes serve may kill one: so a node that asks for a vote has it first, unless that takes long.
+/// Waits, for a limited time, until this auto-joining node is a voter. An operator who sees three nodes
+/// serving may stop one, which is safe only if all three vote.
 async fn wait_for_vote<H: Host>(
     host: &H,
     observed: &mut watch::Receiver<Observed>,
     own: ReplicaKey,
     progress: &Progress,
 ) {
-    progress.set("waiting to be made a voter");
+    progress.set("waiting to become a voter");
     let votes = |observed: &Observed| !observed.voters.is_dynamic || observed.has_voter(own);
     tokio::select! { biased;
         _ = observed.wait_for(votes) => {}
@@ -213,7 +219,7 @@ async fn wait_for_vote<H: Host>(
     }
 }
 
-/// The metadata, once it is as far as `is_enough` says.
+/// Waits until `is_ready` holds, and returns the metadata image.
 async fn wait_for_image<H: Host>(
     host: &H,
     quorum: &ControllerQuorum,
@@ -231,25 +237,32 @@ async fn wait_for_image<H: Host>(
         if let Some(failure) = &observed.borrow().failure {
             return StartError::Lost(failure.clone());
         }
-        let reason = observed.borrow().trouble.clone().unwrap_or_else(|| "none of them leads".to_owned());
+        let reason = observed
+            .borrow()
+            .trouble
+            .clone()
+            .unwrap_or_else(|| "none of the controllers is the leader".to_owned());
         StartError::NoController { servers: named(&quorum.servers), reason }
     })
 }
 
-/// What the cluster relies on and this build does not do, with what to change.
+/// Returns the reason why this node cannot join the cluster, and what to change, if the cluster uses an
+/// unsupported feature.
 fn unfit(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
     for (name, level) in image.features() {
         let known = SUPPORTED_FEATURES.iter().find(|feature| *feature.name == **name);
         let (level_min, level_max) = known.map_or((0, 0), |feature| (feature.level_min, feature.level_max));
         if *level != 0 && !(level_min..=level_max).contains(level) {
             return Some(format!(
-                "has {name} at level {level}, and this build knows {level_min} to {level_max}; start a newer one"
+                "has {name} at level {level}, but this build supports only levels {level_min} to \
+                 {level_max}; run a newer version of Klamm"
             ));
         }
     }
     if !image.acls().is_empty() && !config.has_authorizer {
         return Some(
-            "has ACLs, and here clients would be let past them; set authorizer.class.name as on its other brokers"
+            "has ACLs, which this broker would not enforce; set authorizer.class.name to the same \
+             value as on the other brokers"
                 .to_owned(),
         );
     }
@@ -260,12 +273,14 @@ fn unfit(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
     };
     let tiered = image.topic_ids().keys().find(|name| is_tiered(name))?;
     Some(format!(
-        "keeps the topic {tiered} in remote storage, which Klamm does not read yet; it may join clusters without"
+        "keeps the topic {tiered} in remote storage, which Klamm cannot read yet; Klamm can only join \
+         clusters that have no such topics"
     ))
 }
 
 async fn begin<H: Host>(host: &H, dirs: &Arc<LogDirs>, image: &MetadataImage) -> Result<(), StartError> {
-    let (dirs, topic_ids) = (dirs.clone(), image.topic_ids().clone());
+    let dirs = dirs.clone();
+    let topic_ids = image.topic_ids().clone();
     let begun = host.offload(Pool::Flush, move || {
         dirs.open_reserves();
         dirs.begin(|topic| topic_ids.get(topic).copied())
@@ -273,7 +288,8 @@ async fn begin<H: Host>(host: &H, dirs: &Arc<LogDirs>, image: &MetadataImage) ->
     Ok(begun.await?)
 }
 
-/// The broker's epoch. An earlier process of this broker counts until its session has ended, also after a clean stop (B5).
+/// Registers the broker and returns its epoch. A previous process of this broker blocks the registration
+/// until its session has expired, even after a clean shutdown.
 async fn registered<H: Host>(
     host: &H,
     controller: &ControllerClient<H>,
@@ -305,7 +321,7 @@ async fn registered<H: Host>(
                     return Err(StartError::Taken { node: register.node.node, cluster_id, at });
                 }
                 progress.set(format!(
-                    "waiting until the controller takes the process that was node {} before for gone",
+                    "waiting for the session of the previous process with node.id={} to expire",
                     register.node.node
                 ));
                 host.sleep_until(host.mono().plus_ms(REGISTER_RETRY_MS)).await;
@@ -314,13 +330,13 @@ async fn registered<H: Host>(
             Err(Unanswered::TimedOut) if host.mono() < deadline => {}
             Err(error) => {
                 let reason = error.to_string();
-                return Err(StartError::NoController { servers: "the quorum's leader".to_owned(), reason });
+                return Err(StartError::NoController { servers: "the quorum leader".to_owned(), reason });
             }
         }
     }
 }
 
-/// True if a node is there.
+/// Returns whether the address accepts connections.
 async fn answers<H: Host>(host: &H, name: &str, port: u16) -> bool {
     within(host, ALIVE_MS_MAX, async { Ok(host.connect(name, port).await?) }).await.is_ok()
 }
