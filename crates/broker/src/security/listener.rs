@@ -1,6 +1,8 @@
-//! From a listener's keys to what its two ends need, or to the one line that says what is wrong.
+//! Builds a listener's server-side and client-side TLS and SASL state from its settings, or returns a
+//! one-line error.
 //!
-//! **Invariant:** what is asked for and not served is an error, never a weaker listener.
+//! **Invariant:** a setting that Klamm does not support is an error. It never results in a less secure
+//! listener.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,12 +26,12 @@ const CLIENT_AUTH: &str = "ssl.client.auth";
 const JAAS: &str = "sasl.jaas.config";
 const KEY_STORE: &str = "ssl.keystore.location";
 const TRUST_STORE: &str = "ssl.truststore.location";
-const SERVED: &str = "served are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
-/// Kafka's own classes that do what Klamm does without them.
+const SERVED: &str = "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
+/// Kafka's own classes whose behaviour is built into Klamm.
 const OAUTH_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
 const OAUTH_CLASSES: [&str; 3] =
     ["OAuthBearerValidatorCallbackHandler", "OAuthBearerLoginCallbackHandler", "BrokerJwtValidator"];
-/// What would change a login.
+/// The settings that name a class that would change how authentication works.
 const CLASSES_OF_SASL: [&str; 4] = [
     "sasl.client.callback.handler.class",
     "sasl.login.callback.handler.class",
@@ -37,39 +39,40 @@ const CLASSES_OF_SASL: [&str; 4] = [
     "sasl.server.callback.handler.class",
 ];
 
-/// What this node does with a listener.
+/// How this node uses a listener.
 pub(super) struct Uses {
     pub(super) protocol: SecurityProtocol,
-    /// It opens it; with whether only this machine reaches it.
+    /// `Some` if this node opens the listener. The value is true if it is reachable only from this machine.
     pub(super) opens: Option<bool>,
-    /// It connects to that of other nodes; with the key that names its mechanism.
+    /// `Some` if this node connects to the same listener on other nodes. The value is the config key that
+    /// selects the SASL mechanism.
     pub(super) connects: Option<&'static str>,
-    /// The name that other nodes expect in its certificate.
+    /// The host name that other nodes expect in this node's certificate.
     pub(super) host_for_nodes: Option<String>,
 }
 
-/// One listener's TLS and SASL, replaced as a whole.
+/// The TLS and SASL state of one listener. A reload replaces it atomically.
 #[derive(Default)]
 pub(crate) struct ListenerSecurity {
     pub(super) identity: Option<Identity>,
     pub(super) server: Option<Arc<ServerConfig>>,
     pub(crate) client: Option<Arc<ClientConfig>>,
-    /// The same without this node's certificate, on behalf of somebody else.
+    /// Like `client`, but without this node's certificate, for connections made on behalf of a user.
     pub(crate) visitor: Option<Arc<ClientConfig>>,
-    /// Nobody comes in without one.
+    /// Whether clients must present a certificate.
     pub(crate) wants_certificate: bool,
-    /// Where a certificate says who a client is.
+    /// The rules that map a certificate to a principal, if certificates identify clients.
     pub(super) rules: Option<MappingRules>,
-    /// None where nobody logs in.
+    /// The enabled SASL mechanisms. Empty if the listener does not use SASL.
     pub(crate) mechanisms: Vec<Mechanism>,
     pub(super) plain_users: BTreeMap<String, String>,
-    /// A user who stays through a reload keeps theirs.
+    /// A user that exists both before and after a reload keeps the same incarnation.
     pub(super) plain_incarnations: BTreeMap<String, Incarnation>,
-    /// `connections.max.reauth.ms` by the name of each mechanism that has one.
+    /// `connections.max.reauth.ms`, by mechanism name, for the mechanisms that set it.
     pub(super) session_ms_max: BTreeMap<&'static str, u64>,
-    /// As whom this node logs in to others.
+    /// The credentials with which this node authenticates to other nodes.
     pub(crate) login: Option<Login>,
-    /// What a server would keep of that, for SCRAM.
+    /// The server-side SCRAM credential that corresponds to `credentials`.
     pub(super) own_credential: Option<ScramCredential>,
     pub(super) frame_bytes_max: usize,
     /// Logged when the node starts.
@@ -77,7 +80,7 @@ pub(crate) struct ListenerSecurity {
 }
 
 impl ListenerSecurity {
-    /// Opening a store takes milliseconds.
+    /// Builds the state. This may block, because opening a key store takes milliseconds.
     pub(super) fn new(keys: &Keys, uses: &Uses, now: WallMs, random: u128) -> Result<Self, SecurityError> {
         let mut this = Self::default();
         if uses.protocol != SecurityProtocol::Plaintext || keys.get("authorizer.class.name").is_some() {
@@ -92,25 +95,29 @@ impl ListenerSecurity {
         Ok(this)
     }
 
-    /// Whom other nodes take this one for.
+    /// Returns the principal as which other nodes authenticate this node.
     pub(super) fn own_principal(&self) -> String {
         let by_certificate = || self.rules.as_ref()?.name_of(&self.identity.as_ref()?.certificate.subject);
         let name = self.login.as_ref().map(|login| login.user.clone()).or_else(by_certificate);
         name.map_or_else(|| Asker::ANONYMOUS.to_owned(), |name| format!("User:{name}"))
     }
 
-    /// Clients and ACLs know a certificate by its names, which a renewal keeps (T8).
+    /// Checks that `next` may replace `self`. Clients and ACLs identify a certificate by its names, so a
+    /// renewal must keep them.
     pub(super) fn check_successor(&self, next: &Self, keys: &Keys) -> Result<(), SecurityError> {
         let Some((old, new)) = self.identity.as_ref().zip(next.identity.as_ref()) else { return Ok(()) };
-        let (old, new) = (&old.certificate, &new.certificate);
+        let old = &old.certificate;
+        let new = &new.certificate;
         let problem = if old.subject != new.subject && !keys.is("ssl.allow.dn.changes", "true") {
             format!(
-                "the subject was {} and is {}; restart, with ssl.allow.dn.changes for next time",
+                "the subject changed from {} to {}; restart the node, and set ssl.allow.dn.changes to \
+                 allow such changes in future",
                 old.subject, new.subject
             )
         } else if !old.names.is_subset(&new.names) && !keys.is("ssl.allow.san.changes", "true") {
             format!(
-                "the names were {:?} and are {:?}; restart, with ssl.allow.san.changes for next time",
+                "the subject alternative names changed from {:?} to {:?}; restart the node, and set \
+                 ssl.allow.san.changes to allow such changes in future",
                 old.names, new.names
             )
         } else {
@@ -128,10 +135,13 @@ impl ListenerSecurity {
             Identity::of(&store, now)
         })?;
         let trusted = store(keys, "truststore", &["certificates"], None, Ok)?;
-        // Java would trust every public authority (T6).
+        // A trust store is required. Without one, Java would trust every public CA.
         let trust = |what: &str| {
             trusted.as_ref().ok_or_else(|| {
-                keys.error(TRUST_STORE, format!("is missing; name who signs the certificates of {what}"))
+                keys.error(
+                    TRUST_STORE,
+                    format!("is missing; specify the CA that signs the certificates of {what}"),
+                )
             })
         };
         let unusable = |error| keys.error(TRUST_STORE, error);
@@ -189,7 +199,7 @@ impl ListenerSecurity {
 
     fn add_sasl(&mut self, keys: &Keys, uses: &Uses, random: u128) -> Result<(), SecurityError> {
         let named = |key, name: &str| {
-            Mechanism::named(name).ok_or_else(|| keys.error(key, format!("names {name:?}; {SERVED}")))
+            Mechanism::named(name).ok_or_else(|| keys.error(key, format!("contains {name:?}; {SERVED}")))
         };
         if let Some(is_loopback) = uses.opens {
             let key = "sasl.enabled.mechanisms";
@@ -215,7 +225,11 @@ impl ListenerSecurity {
         if let Some(key) = uses.connects {
             let mechanism = named(key, keys.get(key).unwrap_or_default())?;
             if mechanism == Mechanism::OAuthBearer {
-                return Err(keys.error(key, "nodes fetch no tokens; have them log in by SCRAM or PLAIN, beside OAUTHBEARER for clients"));
+                return Err(keys.error(
+                    key,
+                    "nodes cannot fetch OAuth tokens; use SCRAM or PLAIN between nodes, which can be \
+                     enabled alongside OAUTHBEARER for clients",
+                ));
             }
             let mut options = options(keys, mechanism)?;
             let (user, password) =
@@ -223,7 +237,8 @@ impl ListenerSecurity {
                     jaas_error(
                         keys,
                         mechanism,
-                        "needs the username and the password by which this node logs in to others",
+                        "must contain the username and password with which this node authenticates to \
+                         other nodes",
                     )
                 })?;
             if let Mechanism::Scram(hash) = mechanism {
@@ -235,7 +250,7 @@ impl ListenerSecurity {
     }
 }
 
-/// What `take` makes of `ssl.KIND.*`, which is in a file or in the `inline` keys (T3).
+/// Loads the store `ssl.KIND.*`, from a file or from the `inline` keys, and passes it to `convert`.
 fn store<T>(
     keys: &Keys,
     kind: &str,
@@ -253,13 +268,14 @@ fn store<T>(
         (None, _) => {
             return Err(keys.error(
                 &key(inline[0]),
-                "needs ssl.keystore.certificate.chain, and that needs it; give both",
+                "must be set together with ssl.keystore.certificate.chain; set both",
             ));
         }
         (Some(_), _) => {
-            return Err(
-                keys.error(&key("location"), format!("is given beside {}; remove one", key(inline[0])))
-            );
+            return Err(keys.error(
+                &key("location"),
+                format!("cannot be set together with {}; remove one of them", key(inline[0])),
+            ));
         }
     };
     let store =
@@ -275,7 +291,8 @@ fn plain_users(
     let allow = "klamm.sasl.plain.allow.cleartext";
     if !is_private && !keys.is(allow, "true") {
         let problem = format!(
-            "PLAIN would send passwords over the network as they are; use SASL_SSL or SCRAM, or set {allow}=true"
+            "PLAIN would send passwords over the network in clear text; use SASL_SSL or SCRAM, or set \
+             {allow}=true"
         );
         return Err(keys.error("sasl.enabled.mechanisms", problem));
     }
@@ -287,13 +304,14 @@ fn plain_users(
         return Err(jaas_error(
             keys,
             Mechanism::Plain,
-            format!("names no user; write {PLAIN_MODULE} required user_NAME=\"PASSWORD\";"),
+            format!("defines no user; use {PLAIN_MODULE} required user_NAME=\"PASSWORD\";"),
         ));
     }
     Ok(users)
 }
 
-/// Of the JAAS text for a mechanism: the listener's, else the file's.
+/// Returns the JAAS options for a mechanism, from the listener's `sasl.jaas.config` or else from the JAAS
+/// file.
 pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<String, String>, SecurityError> {
     let prefix = format!("{}.", mechanism.name().to_lowercase());
     let validator = (mechanism == Mechanism::OAuthBearer).then_some("sasl.oauthbearer.jwt.validator.class");
@@ -306,8 +324,8 @@ pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<Stri
             return Err(jaas_error(
                 keys,
                 mechanism,
-                "has a placeholder, and placeholders are resolved only at startup; give the value itself, or set it in \
-                 server.properties and restart the node",
+                "contains a placeholder, but placeholders are resolved only at startup; specify the \
+                 value itself, or set it in server.properties and restart the node",
             ));
         }
         (Some(text), _) => jaas::parse(text).map_err(|error| jaas_error(keys, mechanism, error))?,
@@ -337,7 +355,7 @@ pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<Stri
         return Err(jaas_error(
             keys,
             mechanism,
-            format!("{} is a class that Klamm does not have; write {class}", other.class),
+            format!("Klamm does not support the class {}; use {class}", other.class),
         ));
     }
 
@@ -355,7 +373,8 @@ fn jaas_error(keys: &Keys, mechanism: Mechanism, problem: impl ToString) -> Secu
     }
 }
 
-/// `key` may begin with a mechanism.
+/// Rejects a class setting unless it names the default or a built-in class. `key` may have a mechanism
+/// prefix.
 fn refuse_unless_default(keys: &Keys, key: &str) -> Result<(), SecurityError> {
     let default = broker_definition(&keys.prefixed(key)).and_then(|it| it.default);
     let is_built_in = |class: &str| {
@@ -367,7 +386,9 @@ fn refuse_unless_default(keys: &Keys, key: &str) -> Result<(), SecurityError> {
         None => Ok(()),
         Some(class) => Err(keys.error(
             key,
-            format!("{class} is a class that Klamm does not have; remove it if the default will do"),
+            format!(
+                "Klamm does not support the class {class}; remove the setting if the default is sufficient"
+            ),
         )),
     }
 }

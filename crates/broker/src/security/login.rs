@@ -1,7 +1,7 @@
-//! From an accepted socket to a principal: the TLS handshake, then SASL.
+//! Authenticates an accepted socket: first the TLS handshake, then SASL.
 //!
-//! **Invariants:** before that nothing is decoded but ApiVersions, SaslHandshake and SaslAuthenticate (P1); it takes ten
-//! seconds at most (P2), and memory of a budget of its own (P3).
+//! **Invariants:** before authentication, only ApiVersions, SaslHandshake and SaslAuthenticate are decoded.
+//! Authentication takes at most ten seconds, and uses memory from a separate budget.
 
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
@@ -29,24 +29,26 @@ use crate::request::limits::FREE_BYTES;
 use crate::request::limits::memory::MemoryClaim;
 use crate::request::{CloseReason, Frame, Handled};
 
-/// In the place of a mechanism.
+/// Reported in place of a SASL mechanism for authentication by certificate.
 const CERTIFICATE: &str = "certificate";
 const LOGIN_MS_MAX: u64 = 10_000;
-/// What each connection may send whatever others have: enough for a hello, a chain of certificates and any login.
+/// The amount that every connection may send regardless of the budget: enough for a ClientHello, a
+/// certificate chain and any SASL exchange.
 const GRANTED_BYTES: usize = 12 << 10;
 const PIECE_BYTES: usize = 2 << 10;
 
-/// Who is at the other end of a connection.
+/// The identity of the client on a connection.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) asker: Arc<Asker>,
 }
 
-/// A connection, who is at its other end, and its login if that is by SASL.
+/// An authenticated connection, its client's identity, and its SASL session if it has one.
 type Entered<T> = (Channel<T>, Session, Option<Box<Lease>>);
 
 impl Session {
-    /// The name under which its connections share a budget: the user, or the address of a client that has not logged in.
+    /// Returns the name under which this client's connections share a budget: the principal, or the address
+    /// of an anonymous client.
     pub(crate) fn owner(&self) -> Arc<str> {
         match self.asker.principal == Asker::ANONYMOUS {
             true => self.asker.host().into(),
@@ -63,40 +65,41 @@ impl Session {
     }
 }
 
-/// A listener, as one who connects meets it.
+/// Authenticates one incoming connection on a listener.
 pub(crate) struct Entrance<'a, H> {
     pub(crate) host: &'a H,
     pub(crate) security: &'a Arc<Security>,
     pub(crate) listener: &'a str,
     pub(crate) peer: IpAddr,
-    /// The connection does not leave this process, and goes without TLS.
+    /// Whether the connection stays inside this process, in which case it skips TLS.
     pub(crate) is_within: bool,
-    /// The metadata with its users; `None` for a controller that has none yet, and knows its own login alone.
+    /// Returns the metadata that contains the users. It returns `None` on a controller that has no metadata
+    /// yet, which accepts only its own credentials.
     pub(crate) image: &'a (dyn Fn() -> Option<Arc<MetadataImage>> + Sync),
     pub(crate) api_versions: &'a (dyn Fn(Frame) -> Handled + Sync),
 }
 
 impl<H: Host> Entrance<'_, H> {
-    /// The connection, and who is at its other end.
+    /// Authenticates `socket`, and returns the connection with its client's identity.
     pub(crate) async fn enter(&self, socket: H::Transport) -> Result<Entered<H::Transport>, CloseReason> {
         let listener = &self.security.listeners[self.listener];
         if listener.uses.protocol == SecurityProtocol::Plaintext {
             return Ok((Channel::plain(socket), Session::anonymous(self.peer), None));
         }
         tokio::select! { biased;
-            // On the heap: a connection that serves has no use for this room.
+            // Box the future, so that an established connection does not keep its memory.
             entered = Box::pin(self.admit(listener, socket)) => entered,
             () = self.host.sleep_until(self.host.mono().plus_ms(LOGIN_MS_MAX)) => Err(CloseReason::Idle),
         }
     }
 
-    /// Says why a connection has ended, aloud where somebody has made a mistake.
+    /// Logs why a connection was closed, if the reason indicates a mistake that an operator should see.
     pub(crate) fn tell(&self, reason: &CloseReason) {
         let complain = |what| self.security.complain(self.listener, self.peer, self.host.mono(), what);
         match reason {
             CloseReason::Refused(_) | CloseReason::Evicted => complain(reason),
             CloseReason::FrameLength(length) if length >> 16 == 0x1603 => {
-                complain(&"the other end speaks TLS, and this is plaintext")
+                complain(&"the peer is using TLS, but this listener is plaintext")
             }
             _ => {}
         }
@@ -139,15 +142,18 @@ impl<H: Host> Entrance<'_, H> {
                 Ok((channel, session(asker), None))
             }
             None => {
-                let why =
-                    format!("none of ssl.principal.mapping.rules matches {:?}", subject.unwrap_or_default());
+                let why = format!(
+                    "no rule in ssl.principal.mapping.rules matches {:?}",
+                    subject.unwrap_or_default()
+                );
                 listener.note_login(CERTIFICATE, self.peer, "failed", Err(&why));
                 Err(CloseReason::Refused(why))
             }
         }
     }
 
-    /// The mechanism that the client asks for, and whether its tokens come in requests or bare (S1).
+    /// Performs the SASL handshake. Returns the mechanism that the client selected, and true if its tokens
+    /// arrive in SaslAuthenticate requests rather than as raw frames.
     async fn agree(
         &self,
         settings: &ListenerSecurity,
@@ -170,8 +176,9 @@ impl<H: Host> Entrance<'_, H> {
         let error_code = mechanism.map_or(ErrorCode::UnsupportedSaslMechanism.code(), |_| 0);
         let mechanisms = settings.mechanisms.iter().map(|mechanism| mechanism.name().into()).collect();
         stranger.answer(frame.meta().reply(&SaslHandshakeResponse { error_code, mechanisms })).await?;
-        let refused =
-            || CloseReason::Refused("its mechanism is not among sasl.enabled.mechanisms".to_owned());
+        let refused = || {
+            CloseReason::Refused("the requested SASL mechanism is not in sasl.enabled.mechanisms".to_owned())
+        };
         Ok((mechanism.ok_or_else(refused)?, frame.header.api_version > 0))
     }
 
@@ -208,7 +215,7 @@ impl<H: Host> Entrance<'_, H> {
     }
 }
 
-/// What a connection has sent before its login.
+/// Accounts for the bytes that a connection sends before it is authenticated.
 struct Allowance {
     claim: MemoryClaim,
     bytes: usize,
@@ -225,7 +232,7 @@ impl Allowance {
     }
 }
 
-/// A connection that has not logged in.
+/// A connection that has not authenticated yet.
 struct Stranger<T> {
     channel: Channel<T>,
     allowance: Allowance,
@@ -235,9 +242,9 @@ struct Stranger<T> {
 impl<T: Transport> Stranger<T> {
     async fn request(&mut self, expected: &[ApiKey]) -> Result<Frame, CloseReason> {
         Frame::parse(self.frame().await?, expected, FREE_BYTES).map_err(|reason| match reason {
-            CloseReason::NotServed(what) => {
-                CloseReason::Refused(format!("it sends {what} without a login, which this listener asks for"))
-            }
+            CloseReason::NotServed(what) => CloseReason::Refused(format!(
+                "the client sent {what} without authenticating, but this listener requires SASL"
+            )),
             other => other,
         })
     }
@@ -248,7 +255,8 @@ impl<T: Transport> Stranger<T> {
         self.read(bytes.ok_or(CloseReason::FrameLength(length))?).await
     }
 
-    /// Not a byte more: what comes behind a login is for others to read.
+    /// Reads exactly `bytes` bytes, because anything after the authentication must be left for the
+    /// connection's normal reader.
     async fn read(&mut self, bytes: usize) -> Result<Bytes, CloseReason> {
         let mut all = Vec::new();
         while all.len() < bytes {

@@ -1,4 +1,4 @@
-//! All listeners of a node, each with the settings in force.
+//! The security state of all of a node's listeners.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,20 +23,21 @@ use crate::config::{BrokerConfig, Listener, SecurityProtocol};
 use crate::observability::exposition::Exposition;
 use crate::request::limits::memory::MemoryBudget;
 
-/// What all together may take who have not logged in (P3).
+/// The total memory that unauthenticated connections may use.
 const STRANGERS_BYTES_MAX: usize = 32 << 20;
-/// Of what strangers do wrong one line is written in so long, for each listener.
+/// Each listener logs at most one warning about rejected connections in this interval.
 const COMPLAINT_MS_MIN: u64 = 10_000;
 
-/// Opens the stores of `config` and judges its listeners as a start does; gives what a start would warn of. May block.
+/// Opens the key stores of `config` and validates its listeners as startup does, and returns the warnings.
+/// This may block.
 ///
 /// # Errors
-/// [`SecurityError`], for which a start would end.
+/// Returns the [`SecurityError`] that would stop the node from starting.
 pub fn check_security<H: Host>(host: &H, config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
     Security::read(host, config).map(|(_, warnings)| warnings)
 }
 
-/// A node's listeners.
+/// The security state of a node's listeners.
 pub(crate) struct Security {
     pub(super) listeners: BTreeMap<String, Arc<Secured>>,
     jaas_file: Option<PathBuf>,
@@ -47,28 +48,28 @@ pub(crate) struct Security {
     pub(super) reload_asked: Notify,
     pub(crate) failed_logins: Counter,
     pub(crate) failed_reloads: Counter,
-    /// `None` where there are no delegation tokens.
+    /// `None` if delegation tokens are disabled.
     pub(crate) token_key: Option<Arc<TokenKey>>,
-    /// How often expired ones are removed then.
+    /// How often expired delegation tokens are removed, if they are enabled.
     pub(crate) token_sweep_ms: Option<u64>,
 }
 
-/// One of them.
+/// The security state of one listener.
 pub(super) struct Secured {
     pub(super) name: String,
     pub(super) uses: Uses,
-    /// Where OAUTHBEARER is enabled.
+    /// Present if OAUTHBEARER is enabled.
     pub(super) issuer: Option<Arc<Issuer>>,
-    /// By mechanism and outcome.
+    /// The number of authentications, by mechanism and outcome.
     logins: Mutex<BTreeMap<[&'static str; 2], u64>>,
     pub(super) in_force: ArcSwap<ListenerSecurity>,
-    /// What was tried last, and how often it has failed.
+    /// The settings of the last reload attempt, and how often they have failed.
     pub(super) tried: Mutex<(Keys, u32)>,
     quiet_until_ms: AtomicU64,
 }
 
 impl Secured {
-    /// Counts a login, and tells who it was or why it failed.
+    /// Counts an authentication, and writes its principal or the reason for its failure to the audit log.
     pub(super) fn note_login(
         &self,
         mechanism: &'static str,
@@ -76,13 +77,19 @@ impl Secured {
         outcome: &'static str,
         who: Result<&str, &str>,
     ) {
-        *self.logins.lock().expect("nothing panics in here").entry([mechanism, outcome]).or_default() += 1;
-        let (listener, host) = (&self.name, host.to_canonical().to_string());
+        *self
+            .logins
+            .lock()
+            .expect("no code panics while holding this lock")
+            .entry([mechanism, outcome])
+            .or_default() += 1;
+        let listener = &self.name;
+        let host = host.to_canonical().to_string();
         tracing::info!(target: "klamm::audit", principal = who.ok(), host, listener, mechanism, outcome, why = who.err(), "login");
     }
 }
 
-/// As whom, and how, this node connects to a listener of others.
+/// The client id and security settings with which this node connects to a listener on other nodes.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) client_id: String,
@@ -90,12 +97,12 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Without TLS or a login.
+    /// Creates an identity that uses neither TLS nor SASL.
     pub(crate) fn plain(client_id: String) -> Self {
         Self { client_id, listener: None }
     }
 
-    /// The same under another client id.
+    /// Returns the same identity with a different client id.
     pub(crate) fn named(&self, client_id: String) -> Self {
         Self { client_id, listener: self.listener.clone() }
     }
@@ -110,7 +117,8 @@ impl Security {
         let (security, warnings) = if config.protocols.values().all(|it| *it == SecurityProtocol::Plaintext) {
             Self::read(host, config)?
         } else {
-            let (own, config) = (host.clone(), config.clone());
+            let own = host.clone();
+            let config = config.clone();
             host.offload(Pool::Flush, move || Self::read(&own, &config)).await?
         };
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -126,10 +134,13 @@ impl Security {
         out.family(
             "logins",
             "counter",
-            "Logins by SASL or certificate: ok, again on the same connection, or failed",
+            "Authentications by SASL or certificate, by outcome: ok, again (re-authentication) or \
+             failed",
         );
         for (name, listener) in &self.listeners {
-            for ([mechanism, outcome], count) in &*listener.logins.lock().expect("nothing panics in here") {
+            for ([mechanism, outcome], count) in
+                &*listener.logins.lock().expect("no code panics while holding this lock")
+            {
                 out.sample(
                     "_total",
                     &[("listener", name), ("mechanism", mechanism), ("outcome", outcome)],
@@ -137,7 +148,7 @@ impl Security {
                 );
             }
         }
-        out.family("certificate_remaining_seconds", "gauge", "Until a listener's certificate ends");
+        out.family("certificate_remaining_seconds", "gauge", "Time until a listener's certificate expires");
         for (name, listener) in &self.listeners {
             if let Some(identity) = &listener.in_force.load().identity {
                 out.sample("", &[("listener", name)], (identity.certificate.end().0 - now.0) / 1_000);
@@ -145,7 +156,7 @@ impl Security {
         }
     }
 
-    /// For the listener of other nodes that has this name.
+    /// Returns the identity for connecting to the listener with this name on other nodes.
     pub(crate) fn caller(&self, listener: Option<&str>) -> Caller {
         Caller {
             client_id: "klamm".to_owned(),
@@ -157,7 +168,7 @@ impl Security {
         Some(self.listeners.get(listener)?.issuer.as_ref()?.expected.subject_claim.clone())
     }
 
-    /// Tells what a stranger has done wrong on a listener, unless something was told a moment ago.
+    /// Logs why a connection on a listener was closed, unless another such warning was logged recently.
     pub(crate) fn complain(&self, listener: &str, peer: IpAddr, now: MonoMs, what: &dyn std::fmt::Display) {
         let next = |until| (now.0 >= until).then_some(now.0 + COMPLAINT_MS_MIN);
         if self.listeners[listener]
@@ -196,8 +207,9 @@ impl Security {
         let mut warnings = Vec::new();
         if secret.is_some() && config.has_authorizer && allows_without_acl(config) {
             warnings.push(
-                "with allow.everyone.if.no.acl.found and delegation.token.secret.key anybody can have a token made for \
-                 a super user, and read everybody's, until there are ACLs for the user * and the delegation token *"
+                "with allow.everyone.if.no.acl.found and delegation.token.secret.key set, any user \
+                 can create a delegation token for a super user and read all tokens; add ACLs for the \
+                 user * and the delegation token * to prevent this"
                     .to_owned(),
             );
         }
@@ -210,7 +222,7 @@ impl Security {
             let key = "ssl.client.auth";
             if *protocol == SecurityProtocol::SaslSsl && keys.own(key).is_none() && !keys.is(key, "none") {
                 warnings.push(format!(
-                    "{key} does not count on {name}, where clients log in; {} would",
+                    "{key} is ignored on {name} because it uses SASL; set {} instead",
                     keys.prefixed(key)
                 ));
             }
@@ -220,13 +232,15 @@ impl Security {
                 return Err(keys.error(
                     "super.users",
                     format!(
-                        "does not name {own}, as whom controllers ask each other before they know any ACL; add it"
+                        "does not include {own}, the principal that controllers use with each other \
+                         before any ACL is loaded; add it"
                     ),
                 ));
             }
             let issuer = || Issuer::new(&keys, config.key_fetcher, &*host.disk()).map(Arc::new);
             let issuer = security.mechanisms.contains(&Mechanism::OAuthBearer).then(issuer).transpose()?;
-            let (in_force, tried) = (ArcSwap::from_pointee(security), Mutex::new((keys, 0)));
+            let in_force = ArcSwap::from_pointee(security);
+            let tried = Mutex::new((keys, 0));
             this.listeners.insert(
                 name.clone(),
                 Arc::new(Secured {
@@ -244,7 +258,7 @@ impl Security {
     }
 }
 
-/// `None` for a listener that is only named.
+/// Returns `None` for a listener that this node neither opens nor connects to.
 fn uses_of(config: &BrokerConfig, name: &str, protocol: SecurityProtocol) -> Option<Uses> {
     let has_others = config.controller_quorum.is_some();
     let is_loopback = |Listener { bind, .. }: &Listener| {
@@ -268,7 +282,8 @@ fn uses_of(config: &BrokerConfig, name: &str, protocol: SecurityProtocol) -> Opt
     })
 }
 
-/// The name by which other nodes connect to this node's listener, as far as its own settings tell.
+/// Returns the host name at which other nodes connect to this node's listener, according to this node's
+/// configuration.
 fn host_for_nodes(config: &BrokerConfig, name: &str) -> Option<String> {
     let voters = config
         .controller_quorum

@@ -1,6 +1,8 @@
-//! Certificates, trust stores and the users of PLAIN change while a node runs: by their files, or by dynamic configuration.
+//! Reloads certificates, trust stores and PLAIN users at run time, when their files or the dynamic
+//! configuration change.
 //!
-//! **Invariant:** new settings are built and checked whole before they count; after a fault the old ones stay (T8).
+//! **Invariant:** new settings are fully built and validated before they take effect. If that fails, the old
+//! settings stay in use.
 
 use std::sync::Arc;
 
@@ -13,21 +15,22 @@ use super::listener::ListenerSecurity;
 use super::node::{Secured, Security};
 use crate::config::SecurityProtocol;
 
-/// Between two looks at files and configuration. What fails once may be half a renewal, and is told at the next.
+/// How often files and configuration are checked. A single failure may be only a half-finished renewal, so an
+/// error is logged only if the next check fails too.
 const LOOK_INTERVAL_MS: u64 = 1_000;
 
 impl Security {
-    /// Whether any listener has something that could be read again.
+    /// Returns whether any listener has settings that can be reloaded.
     pub(crate) fn can_reload(&self) -> bool {
         self.secured().next().is_some()
     }
 
-    /// Has the next look come at once.
+    /// Triggers the next check immediately.
     pub(crate) fn reload_soon(&self) {
         self.reload_asked.notify_one();
     }
 
-    /// Follows files and configuration for as long as there are `layers`.
+    /// Watches files and configuration until `layers` returns `None`.
     pub(crate) async fn follow<H: Host>(self: Arc<Self>, host: H, layers: impl Fn() -> Option<ConfigLayers>) {
         loop {
             tokio::select! { biased;
@@ -39,9 +42,10 @@ impl Security {
         }
     }
 
-    /// Puts in force what has changed.
+    /// Applies any settings that have changed.
     pub(crate) async fn reload<H: Host>(self: &Arc<Self>, host: &H, layers: ConfigLayers) {
-        let (this, own) = (self.clone(), host.clone());
+        let this = self.clone();
+        let own = host.clone();
         let reload = move || {
             this.secured()
                 .for_each(|(name, secured)| this.reload_one(&own, secured, this.keys(&own, name, &layers)))
@@ -49,13 +53,14 @@ impl Security {
         host.offload(Pool::Flush, reload).await;
     }
 
-    /// Whether `layers` would be put in force.
+    /// Validates `layers` without applying them.
     pub(crate) async fn check<H: Host>(
         self: &Arc<Self>,
         host: &H,
         layers: ConfigLayers,
     ) -> Result<(), SecurityError> {
-        let (this, own) = (self.clone(), host.clone());
+        let this = self.clone();
+        let own = host.clone();
         let check = move || {
             this.secured().try_for_each(|(name, secured)| {
                 successor(&own, secured, &this.keys(&own, name, &layers)).map(drop)
@@ -69,24 +74,25 @@ impl Security {
     }
 
     fn reload_one<H: Host>(&self, host: &H, secured: &Secured, keys: Keys) {
-        let (tried, failures) = &mut *secured.tried.lock().expect("nothing panics in here");
+        let (tried, failures) = &mut *secured.tried.lock().expect("no code panics while holding this lock");
         if *tried != keys {
-            (*tried, *failures) = (keys, 0);
+            *tried = keys;
+            *failures = 0;
         } else if *failures == 0 {
             return;
         }
-        // What has failed is tried on: a certificate's first day may come.
+        // Failed settings are retried, because a certificate may not be valid yet.
         match successor(host, secured, tried) {
             Ok(next) => {
                 secured.in_force.store(Arc::new(next));
                 *failures = 0;
-                tracing::info!(listener = tried.name, "stores and logins were read again");
+                tracing::info!(listener = tried.name, "reloaded key stores and credentials");
             }
             Err(error) => {
                 *failures = failures.saturating_add(1);
                 if *failures == 2 {
                     self.failed_reloads.inc();
-                    tracing::error!("{error}; what was in force stays so");
+                    tracing::error!("{error}; keeping the previous settings");
                 }
             }
         }
@@ -105,7 +111,7 @@ fn successor<H: Host>(host: &H, secured: &Secured, keys: &Keys) -> Result<Listen
     if secured.issuer.is_none() && next.mechanisms.contains(&Mechanism::OAuthBearer) {
         return Err(keys.error(
             "sasl.enabled.mechanisms",
-            "OAUTHBEARER is enabled at a start only; name it in server.properties",
+            "OAUTHBEARER can only be enabled at startup; set it in server.properties",
         ));
     }
     Ok(next)

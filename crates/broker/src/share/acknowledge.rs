@@ -1,4 +1,5 @@
-//! The acknowledgements of one request: noted at once, partition by partition, and answered when they are written.
+//! The acknowledgements of one request. They are applied immediately, one partition at a time, and the
+//! response waits until they are written.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +14,16 @@ use crate::broker::share_partitions::partition::Written;
 use crate::broker::share_partitions::sessions::{Member, TopicPartition};
 use crate::security::Access;
 
-/// What a member says in a ShareFetch or a ShareAcknowledge.
+/// The acknowledgements that a member sends in a ShareFetch or ShareAcknowledge request.
 pub(crate) struct Said {
     pub(crate) batches: BTreeMap<TopicPartition, Vec<Acknowledgement>>,
-    /// IsRenewAck.
+    /// The request's `IsRenewAck` field.
     pub(crate) is_renewal: bool,
-    /// It closes the session: all else that the member has is released (F5).
+    /// Whether the request closes the session, which releases all other records that the member holds.
     pub(crate) is_final: bool,
 }
 
-/// Acknowledgements that take their course, whether anybody waits or not.
+/// Acknowledgements that have been applied. Their writes complete whether or not the caller waits for them.
 pub(crate) struct Noted(Vec<(TopicPartition, Result<Option<Written>, ApiError>)>);
 
 impl Said {
@@ -55,7 +56,7 @@ impl Said {
 }
 
 impl Noted {
-    /// What became of each partition's, in their order.
+    /// Waits for the writes, and returns the result for each partition in order.
     pub(crate) async fn results(self) -> Vec<(TopicPartition, Result<(), ApiError>)> {
         let mut results = Vec::with_capacity(self.0.len());
         for (of, noted) in self.0 {

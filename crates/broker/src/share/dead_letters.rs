@@ -1,9 +1,11 @@
-//! Copies what a share group has given up to its dead-letter topic (KIP-1191), wherever that is led.
+//! Copies the records that a share group has given up on to its dead-letter topic (KIP-1191), whichever
+//! broker leads that topic.
 //!
-//! At least once: a crash between the copy and the next write of the state copies again.
+//! Delivery is at least once: a crash between the copy and the next state write causes the records to be
+//! copied again.
 //!
-//! **Invariant:** a record is archived without its copy only if the settings or the topic reject the copy. While the topic
-//! is merely unavailable, the record waits.
+//! **Invariant:** a record is archived without a copy only if the settings or the topic reject the copy.
+//! While the topic is merely unavailable, the record waits.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,22 +33,23 @@ use crate::broker::share_partitions::partition::LivePartition;
 use crate::kraft::topic_names;
 use crate::request::append_error_code;
 
-/// The pauses between attempts. The last one repeats.
+/// The delays between attempts. The last one repeats.
 const PAUSES_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];
-/// How many replicas a dead-letter topic gets when it is created here, if the cluster has that many brokers.
+/// The replication factor of a dead-letter topic that this broker creates, if the cluster has that many
+/// brokers.
 const REPLICAS: usize = 3;
-/// So long one attempt may take; the group's window waits for it.
+/// The timeout of one attempt. The group's in-flight window cannot advance until the attempt ends.
 const ATTEMPT_MS_MAX: u16 = 10_000;
-/// By this key a topic allows brokers to write to it for groups.
+/// The topic config that allows brokers to write a group's dead letters to the topic.
 const TOPIC_ENABLE: &str = "errors.deadletterqueue.group.enable";
 
 #[derive(Debug, thiserror::Error)]
 enum CopyError {
     #[error("{0}")]
     Setting(&'static str),
-    #[error("the dead-letter topic refuses them: {0}")]
+    #[error("the dead-letter topic rejected the records: {0}")]
     Refused(ErrorCode),
-    #[error("the dead-letter topic cannot be written: {0}")]
+    #[error("cannot write to the dead-letter topic: {0}")]
     Passing(ErrorCode),
 }
 
@@ -62,27 +65,28 @@ impl From<ErrorCode> for CopyError {
     }
 }
 
-/// Copies for as long as it is polled.
+/// Copies dead letters until the future is dropped.
 pub(super) async fn run<H: Host>(broker: &Broker<H>, live: &Arc<LivePartition>) {
     loop {
         live.dead_letters_due.notified().await;
         let taken = live.change(SharePartition::take_dead_letters).unwrap_or_default();
         let mut left = VecDeque::from(taken.clone());
-        // Boxed: the task keeps no room for what is rare.
+        // Box this rarely used future so that it does not enlarge the task.
         if let Err(error) = Box::pin(copy_all(broker, live, &mut left)).await {
             let count = count_of(&left);
             broker.in_flight.metrics.failed_dead_letters.inc_by(count);
             tracing::error!(
                 group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index,
                 offset = left.front().map(|first| first.offsets.start.0), count, %error,
-                "records are archived without their dead letters"
+                "archiving records without copying them to the dead-letter topic"
             );
         }
         live.change(|machine| taken.into_iter().for_each(|letters| machine.copied(letters.offsets)));
     }
 }
 
-/// Who has named a topic expects to find there what `finished` has given up.
+/// Warns if `finished` gave up on records while dead letters are disabled, because a user who configured a
+/// dead-letter topic expects to find them there.
 pub(super) fn warn_if_switched_off<H: Host>(
     broker: &Broker<H>,
     live: &LivePartition,
@@ -98,7 +102,8 @@ pub(super) fn warn_if_switched_off<H: Host>(
     {
         tracing::warn!(
             group = &*live.key.group,
-            "records are archived without dead letters until `kafka-features upgrade --feature share.version=2`"
+            "records are archived without dead letters; to enable them, run `kafka-features upgrade \
+             --feature share.version=2`"
         );
     }
 }
@@ -107,7 +112,7 @@ fn count_of(letters: &VecDeque<DeadLetters>) -> u64 {
     letters.iter().map(|it| it.offsets.end.0.abs_diff(it.offsets.start.0)).sum()
 }
 
-/// Takes out of `left` what is copied.
+/// Copies the dead letters in `remaining`, removing each one once it is copied.
 async fn copy_all<H: Host>(
     broker: &Broker<H>,
     live: &Arc<LivePartition>,
@@ -123,15 +128,16 @@ async fn copy_all<H: Host>(
         match copied {
             Ok(rest) => {
                 broker.in_flight.metrics.dead_letters.inc_by(count_of(left) - count_of(&rest));
-                (*left, failed_count) = (rest, 0);
+                *left = rest;
+                failed_count = 0;
             }
             Err(error @ CopyError::Passing(_)) => {
                 if failed_count >= PAUSES_MS.len() && broker.in_flight.complaints.refused(broker.host.mono())
                 {
                     tracing::warn!(
                         group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index, %error,
-                        "records wait for their dead-letter topic, and hold up the queue; restore the topic, or unset \
-                         errors.deadletterqueue.topic.name to drop them"
+                        "records are waiting for their dead-letter topic and blocking the queue; \
+                         restore the topic, or unset errors.deadletterqueue.topic.name to drop them"
                     );
                 }
                 after(PAUSES_MS[failed_count.min(PAUSES_MS.len() - 1)]).await;
@@ -143,14 +149,15 @@ async fn copy_all<H: Host>(
     Ok(())
 }
 
-/// Copies as many as one batch takes; gives back the others.
+/// Copies as many dead letters as fit in one batch, and returns the rest.
 async fn copy_batch<H: Host>(
     broker: &Broker<H>,
     live: &Arc<LivePartition>,
     left: VecDeque<DeadLetters>,
 ) -> Result<VecDeque<DeadLetters>, CopyError> {
     let topic = destination(broker, &live.key.group).await?;
-    let (image, config) = (broker.image.load_full(), topic.config.load_full());
+    let image = broker.image.load_full();
+    let config = topic.config.load_full();
     let partitions = &image.topic(topic.id).ok_or(ErrorCode::UnknownTopicOrPartition)?.partitions;
     let index = PartitionIndex(live.log.index.0.checked_rem(partitions.len() as i32).unwrap_or(0));
     let leader = partitions.get(&index).ok_or(ErrorCode::UnknownTopicOrPartition)?.leader;
@@ -175,23 +182,26 @@ async fn copy_batch<H: Host>(
         tracing::warn!(
             group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index,
             offset = first.0, count = bare_offsets.len(),
-            "dead letters have no key and value: their records are gone, or larger than the dead-letter topic's max.message.bytes"
+            "dead letters were written without key and value, because their records are deleted or \
+             exceed the dead-letter topic's max.message.bytes"
         );
     }
     Ok(left)
 }
 
-/// The group's topic, if brokers may write to it; created if that is allowed.
+/// Returns the group's dead-letter topic if brokers may write to it. Creates the topic if that is allowed.
 async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Arc<Topic>, CopyError> {
-    let (image, layers) = (broker.image.load_full(), broker.layers.load_full());
+    let image = broker.image.load_full();
+    let layers = broker.layers.load_full();
     let name = ShareConfig::of(&image, group).dead_letter_topic();
     let name = name.filter(|name| topic_names::is_valid(name) && !name.starts_with("__"));
-    let name = name.ok_or(CopyError::Setting("errors.deadletterqueue.topic.name is not a topic's name"))?;
+    let name =
+        name.ok_or(CopyError::Setting("errors.deadletterqueue.topic.name is not a valid topic name"))?;
     if let Some(ConfigValue::String(prefix)) = layers.value("errors.deadletterqueue.topic.name.prefix")
         && !name.starts_with(&prefix)
     {
         return Err(CopyError::Setting(
-            "the dead-letter topic's name lacks errors.deadletterqueue.topic.name.prefix",
+            "the dead-letter topic's name does not start with errors.deadletterqueue.topic.name.prefix",
         ));
     }
     if image.topic_by_name(name).is_none() {
@@ -215,11 +225,13 @@ async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Ar
     let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
     match image.config_value(&ConfigResource::topic(name), TOPIC_ENABLE) {
         Some(text) if text.trim().eq_ignore_ascii_case("true") => Ok(topic),
-        _ => Err(CopyError::Setting("the dead-letter topic lacks errors.deadletterqueue.group.enable=true")),
+        _ => Err(CopyError::Setting(
+            "the dead-letter topic does not have errors.deadletterqueue.group.enable=true",
+        )),
     }
 }
 
-/// As a producer's batch with acks=all.
+/// Appends to a local partition, like a producer with `acks=all`.
 async fn append<H: Host>(
     broker: &Broker<H>,
     topic: &Topic,
@@ -231,7 +243,7 @@ async fn append<H: Host>(
         return Err(ErrorCode::NotEnoughReplicas);
     }
     let rules = topic.produce_rules(broker.host.wall(), *ApiKey::Produce.versions().end());
-    // The topic may want it compressed.
+    // The topic's configuration may require compression.
     let validate = move || validate_produce(&batch, &rules, &mut Scratch::new());
     let batch = broker.host.offload(Pool::Cpu, validate).await.map_err(|reject| reject.error_code())?;
     let deadline = broker.host.mono().plus_ms(ATTEMPT_MS_MAX.into());

@@ -1,9 +1,11 @@
-//! One fetch of a member: reads what its share partitions have available, acquires it, or waits for some.
+//! Executes one member's ShareFetch: reads the available records of its share partitions and acquires them,
+//! or waits for records.
 //!
-//! The log is read outside a share partition's lock; who finds afterwards that another was faster reads again.
+//! The log is read outside the share partition's lock. If another fetch has acquired the records in the
+//! meantime, this fetch reads again.
 //!
-//! **Invariant:** once a record is acquired nothing is waited for, so that its lock begins when it is ready to be sent, and a
-//! fetch that is given up has none (D15).
+//! **Invariant:** a fetch does not wait after it has acquired a record. The acquisition lock therefore starts
+//! when the record is ready to send, and an abandoned fetch holds no locks.
 
 use std::sync::Arc;
 
@@ -26,12 +28,14 @@ use crate::broker::share_partitions::sessions::{Member, Resolved, TopicPartition
 use crate::config::FetchCheckCrcs;
 use crate::security::Access;
 
-/// So long a fetch waits for the state of partitions that are new to it, whatever its MaxWaitMs; then it goes on with the rest.
+/// How long a fetch waits for the state of newly added partitions, regardless of `MaxWaitMs`. It then
+/// continues with the other partitions.
 const STATE_WAIT_MS_MAX: u64 = 500;
-/// Reads of one partition that give nothing, as of aborted batches, before other tasks get their turn.
+/// How many reads of one partition may yield nothing, for example because of aborted batches, before other
+/// tasks get to run.
 const READS_MAX: usize = 64;
 
-/// What a fetch may take.
+/// The limits of one fetch.
 #[derive(Clone, Copy)]
 pub(crate) struct Room {
     pub(crate) demand: Demand,
@@ -40,23 +44,23 @@ pub(crate) struct Room {
     pub(crate) deadline: MonoMs,
 }
 
-/// What one partition has given.
+/// The records delivered from one partition.
 pub(crate) struct Delivered {
     pub(crate) acquired: Vec<Acquired>,
-    /// The batches that overlap them (D3).
+    /// The batches that overlap the acquired ranges.
     pub(crate) records: OutPart,
     pub(crate) len_bytes: u32,
 }
 
-/// What came of a fetch.
+/// The result of a fetch.
 pub(crate) struct Fetched {
     pub(crate) delivered: Vec<(TopicPartition, Delivered)>,
     pub(crate) errors: Vec<(TopicPartition, ErrorCode)>,
-    /// By which the records are locked.
+    /// The rules under which the records were acquired.
     pub(crate) rules: Rules,
 }
 
-/// See the module.
+/// One member's fetch.
 pub(crate) struct ShareFetch<'a, H: Host> {
     pub(crate) broker: &'a Arc<Broker<H>>,
     pub(crate) access: Option<&'a Access>,
@@ -74,7 +78,8 @@ impl<H: Host> ShareFetch<'_, H> {
     pub(crate) async fn run(self, rules: Rules) -> Fetched {
         let Self { broker, member, session, room, .. } = self;
         let mut fetched = Fetched { delivered: Vec::new(), errors: Vec::new(), rules };
-        // Offsets are altered while a group is empty, so whoever comes next takes the partition up anew.
+        // Offsets can be altered while a group is empty, so the state is re-read when a partition joins a
+        // session.
         let known = session.joined.iter().filter_map(|of| broker.in_flight.get(&member.key(*of)));
         let doubts = known.map(|live| live.doubt()).collect();
         self.wait_for_state(doubts).await;
@@ -89,9 +94,10 @@ impl<H: Host> ShareFetch<'_, H> {
             if gathering.is_none() {
                 self.take(&partitions, &mut fetched).await;
             }
-            // Only now: the next in line is woken if this one has left something.
+            // Leave the queues only now, so that the next fetch in line is woken if this one has left any
+            // records.
             places.clear();
-            // Clients back off for the other errors, and ask again at once after this one.
+            // Clients back off after the other errors, but retry immediately after this one.
             let has_no_state =
                 fetched.errors.iter().any(|(_, error)| *error == ErrorCode::UnknownServerError);
             if is_late || partitions.is_empty() && !has_no_state || !session.is_open() || fetched.is_urgent()
@@ -104,7 +110,7 @@ impl<H: Host> ShareFetch<'_, H> {
                 wait
             });
             partitions.iter().for_each(|live| live.log.hurry_commit(&broker.host));
-            // What it waits for may be there already, again and again.
+            // Yield, because the awaited condition may already be true on every iteration.
             tokio::task::consume_budget().await;
             tokio::select! { biased;
                 () = wait.enough() => { broker.in_flight.metrics.fetch_wakeups.inc(); }
@@ -120,9 +126,11 @@ impl<H: Host> ShareFetch<'_, H> {
         }
     }
 
-    /// The share partitions of these, loaded if need be; for the others an error.
+    /// Returns the share partitions for `names`, loading them if necessary. Records an error for each one
+    /// that is unavailable.
     async fn open(&self, names: &[TopicPartition], fetched: &mut Fetched) -> Vec<Arc<LivePartition>> {
-        let (mut partitions, mut loads) = (Vec::with_capacity(names.len()), Vec::new());
+        let mut partitions = Vec::with_capacity(names.len());
+        let mut loads = Vec::new();
         for of in names {
             match lookup::led_log(self.broker, self.access, *of) {
                 Ok(log) => {
@@ -151,10 +159,11 @@ impl<H: Host> ShareFetch<'_, H> {
         }
     }
 
-    /// What to wait for while there is less than MinBytes; nothing is locked meanwhile.
+    /// Returns a wait if fewer than `MinBytes` are available. No records are acquired during that wait.
     fn gather(&self, partitions: &[Arc<LivePartition>], rules: Rules) -> Option<Arc<FetchWait>> {
         let bytes_min = Some(self.room.bytes_min).filter(|bytes| *bytes > 1)?;
-        let (wait, mut bytes) = (FetchWait::new(bytes_min.cast_signed()), 0u64);
+        let wait = FetchWait::new(bytes_min.cast_signed());
+        let mut bytes = 0u64;
         for live in partitions {
             live.watchers.register(&wait);
             live.log.waiters.register(&wait);
@@ -166,7 +175,8 @@ impl<H: Host> ShareFetch<'_, H> {
         (bytes < bytes_min && partitions.iter().all(|live| live.is_current())).then_some(wait)
     }
 
-    /// Bytes are shared out evenly among the partitions that have records, and the first gives a batch in any case (F7).
+    /// Acquires records, dividing the byte limit evenly among the partitions that have any. The first
+    /// partition always returns at least one batch.
     async fn take(&self, partitions: &[Arc<LivePartition>], fetched: &mut Fetched) {
         let ready: Vec<_> =
             partitions.iter().filter(|live| live.wanted(fetched.rules, 1).is_some()).collect();
@@ -183,7 +193,7 @@ impl<H: Host> ShareFetch<'_, H> {
                     bytes_left = bytes_left.saturating_sub(delivered.len_bytes.into());
                     fetched.delivered.push((name_of(live), delivered));
                 }
-                // It was there a moment ago: the member is to ask where it is now.
+                // The partition existed a moment ago, so make the member refresh its metadata.
                 Err(ErrorCode::UnknownTopicId | ErrorCode::UnknownTopicOrPartition) => {
                     fetched.errors.push((name_of(live), ErrorCode::NotLeaderOrFollower));
                 }
@@ -202,7 +212,8 @@ impl<H: Host> ShareFetch<'_, H> {
         bytes_max: u64,
         so_far: &Fetched,
     ) -> Result<Option<Delivered>, ErrorCode> {
-        let (broker, is_first) = (self.broker, so_far.delivered.is_empty());
+        let broker = self.broker;
+        let is_first = so_far.delivered.is_empty();
         let checks_always = broker.config.fetch_check_crcs == FetchCheckCrcs::Always;
         let limits = ReadLimits {
             isolation: isolation(&so_far.rules),
@@ -222,14 +233,16 @@ impl<H: Host> ShareFetch<'_, H> {
             let (read, _reservation) = match hot {
                 Some(read) => (read, None),
                 None => {
-                    // Else it waits until it is the first of a fetch.
+                    // Only the first partition of a fetch may read from disk. Any other waits until it is the
+                    // first of a later fetch.
                     let Some(reservation) = is_first.then(|| live.reserve()).flatten() else { break };
-                    let (index, buffers) = (broker.topics.load_full(), broker.read_buffers.clone());
+                    let index = broker.topics.load_full();
+                    let buffers = broker.read_buffers.clone();
                     let read = move || wanted.read_from_disk(&index, &buffers);
                     (self.account.offload(&broker.host, Pool::ColdRead, read).await, Some(reservation))
                 }
             };
-            // A successor may have delivered these records, and had them accepted.
+            // A newer leader may already have delivered these records, and had them accepted.
             if !broker.is_leadership_recent(&live.log) {
                 return Err(ErrorCode::NotLeaderOrFollower);
             }
@@ -241,7 +254,7 @@ impl<H: Host> ShareFetch<'_, H> {
                     }
                 }
                 Ok(None) => live.found_nothing(readable),
-                // Retention has just passed it, and the window follows (D12).
+                // Retention has just deleted this offset, and the in-flight window will advance past it.
                 Err(ErrorCode::OffsetOutOfRange) => {}
                 Err(error) => return Err(error),
             }
@@ -257,8 +270,10 @@ impl<H: Host> ShareFetch<'_, H> {
                 .then_some(Reason::Gap)
                 .or(batch.is_aborted.then_some(Reason::Aborted)),
         };
-        let (batches, now): (Vec<_>, _) = (span.batches.iter().map(batch).collect(), self.broker.host.mono());
-        // Asked under the lock: a session that closes releases its records afterwards.
+        let batches: Vec<_> = span.batches.iter().map(batch).collect();
+        let now = self.broker.host.mono();
+        // Check the session under the lock, because a closing session releases its records only after it is
+        // marked closed.
         let acquired = live.lock_records(now, |machine| {
             self.session.is_open().then(|| machine.acquire(now, &self.member.id, demand, from, &batches))
         })??;
@@ -269,7 +284,8 @@ impl<H: Host> ShareFetch<'_, H> {
 }
 
 impl Fetched {
-    /// Errors that stay hurry nobody, or a member with such a partition among others would ask in a loop.
+    /// Returns true if the response should be sent without waiting. Persistent errors do not count, because a
+    /// member with one such partition among others would then fetch in a tight loop.
     fn is_urgent(&self) -> bool {
         use ErrorCode::{
             TopicAuthorizationFailed, UnknownServerError, UnknownTopicId, UnknownTopicOrPartition,
@@ -278,7 +294,7 @@ impl Fetched {
         !self.delivered.is_empty() || self.errors.iter().any(|(_, error)| !staying.contains(error))
     }
 
-    /// Those that could not be loaded become errors.
+    /// Removes the partitions that failed to load, and records their errors.
     fn drop_failed(&mut self, partitions: &mut Vec<Arc<LivePartition>>) {
         partitions.retain(|live| {
             live.failure().inspect(|error| self.errors.push((name_of(live), *error))).is_none()

@@ -1,17 +1,22 @@
-//! The work of share groups (KIP-932) that needs the world: the log, time, other brokers.
+//! The part of share groups (KIP-932) that does I/O: it uses the log, timers and other brokers.
 //!
 //! ```text
-//! ShareGroupHeartbeat ──> group shard ──> performer: initialize, delete ──────┐
-//!                                                                             v
-//! ShareFetch ──> fetch ─────────────┬──> share partition ──> keeper ──> persister ──> state shard, here or `remote`
-//! ShareAcknowledge ──> acknowledge ─┘    (`crate::broker::share_partitions`)   └──> dead_letters
+//! ShareGroupHeartbeat ──> group shard ──> effects: initialize, delete ────────────────┐
+//!                                                                                     v
+//! ShareFetch ──> fetch ─────────────┬──> share partition ──> partition_task ──> persister ──> state shard,
+//! ShareAcknowledge ──> acknowledge ─┘                               └──> dead_letters         here or `remote`
 //! ```
 //!
-//! What it deliberately does not do: decide (`klamm_coordinator::share_partition` and `share_state` do), or know messages
-//! of clients (the handlers do). Why it has this shape: ADR 0025.
+//! The share partitions themselves are in `crate::broker::share_partitions`.
 //!
-//! **Invariants** (`broker/src/simulation/cluster/share_histories.rs`): a record whose acknowledgement was answered never comes
-//! again; every other one does, until its attempts are spent; none is with two members while its lock lives.
+//! This module makes no decisions, which is the job of `klamm_coordinator::share_partition` and
+//! `share_state`. It also knows nothing of client messages, which the handlers decode. ADR 0025 explains the
+//! design.
+//!
+//! **Invariants** (checked by the simulation runs for share groups in `crate::simulation::cluster`):
+//! - A record whose acknowledgement was confirmed is never delivered again.
+//! - Every other record is redelivered until its delivery attempts are exhausted.
+//! - No record is held by two members while its acquisition lock is valid.
 
 pub(crate) mod acknowledge;
 mod dead_letters;
