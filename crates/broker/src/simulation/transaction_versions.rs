@@ -1,4 +1,4 @@
-//! Every version of every API of transactions is answered: a part of the test in `versions`.
+//! Calls every version of every transaction API. This is part of the test in `versions`.
 
 use klamm_protocol::messages::add_offsets_to_txn::AddOffsetsToTxnRequest;
 use klamm_protocol::messages::add_partitions_to_txn::{

@@ -1,4 +1,4 @@
-//! A producer with a transactional id, as clients of both versions of the protocol speak.
+//! A transactional producer that speaks either version of the transaction protocol.
 
 use std::collections::BTreeMap;
 
@@ -13,16 +13,17 @@ use klamm_protocol::messages::txn_offset_commit::{
 use super::*;
 
 const OF_TRANSACTIONS: i8 = 1;
-/// COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, CONCURRENT_TRANSACTIONS.
+/// `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` and
+/// `CONCURRENT_TRANSACTIONS`.
 const SOON: [i16; 4] = [14, 15, 16, 51];
 const RETRY_MS: u64 = 10;
 
-/// Which requests a client uses.
+/// The version of the transaction protocol that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
-    /// Partitions are added first.
+    /// The client adds partitions to the transaction before it writes to them.
     One,
-    /// They are added by what is written, and each transaction has an epoch (KIP-890).
+    /// A write adds its partition implicitly, and each transaction has a new epoch (KIP-890).
     Two,
 }
 
@@ -36,7 +37,7 @@ pub(super) struct TransactionalClient {
     sequences: BTreeMap<(String, i32), i32>,
 }
 
-/// Small internal topics load fast.
+/// Returns settings that keep the internal topics small, so that they load quickly.
 pub(super) fn small_internal_topics() -> Vec<String> {
     ["transaction.state.log.num.partitions=2", "offsets.topic.num.partitions=2"].map(str::to_owned).into()
 }
@@ -49,7 +50,8 @@ impl TransactionalClient {
         level: Level,
     ) -> Self {
         let client = Client::connect(host, running);
-        let (host, sequences) = (host.clone(), BTreeMap::new());
+        let host = host.clone();
+        let sequences = BTreeMap::new();
         let mut this = Self { client, producer_id: -1, epoch: -1, host, id, level, sequences };
         let request = FindCoordinatorRequest {
             key_type: OF_TRANSACTIONS,
@@ -66,7 +68,8 @@ impl TransactionalClient {
             let answer = this.client.call(&request, 5).await;
             if !SOON.contains(&answer.error_code) {
                 assert_eq!(answer.error_code, 0);
-                (this.producer_id, this.epoch) = (answer.producer_id, answer.producer_epoch);
+                this.producer_id = answer.producer_id;
+                this.epoch = answer.producer_epoch;
                 return this;
             }
             this.pause().await;
@@ -77,7 +80,7 @@ impl TransactionalClient {
         self.host.sleep_until(self.host.mono().plus_ms(RETRY_MS)).await;
     }
 
-    /// The error of adding a partition, where that is a request of its own.
+    /// Adds a partition to the transaction and returns the error code. Does nothing in transaction version 2.
     pub(super) async fn add(&mut self, topic: &str, partition: i32) -> i16 {
         if self.level == Level::Two {
             return 0;
@@ -107,12 +110,13 @@ impl TransactionalClient {
         if self.level == Level::Two { 12 } else { 9 }
     }
 
-    /// The next batch of this transaction for a partition.
+    /// Builds a Produce request with this transaction's next batch for a partition.
     pub(super) fn request(&mut self, topic: &str, partition: i32, values: &[&str]) -> ProduceRequest {
         let sequence = self.sequences.entry((topic.to_owned(), partition)).or_default();
-        let (id, epoch) = (ProducerId(self.producer_id), ProducerEpoch(self.epoch));
+        let id = ProducerId(self.producer_id);
+        let epoch = ProducerEpoch(self.epoch);
         let mut builder = BatchBuilder::new().producer(id, epoch, *sequence).transactional();
-        *sequence += i32::try_from(values.len()).expect("few");
+        *sequence += i32::try_from(values.len()).expect("fits in i32");
         for value in values {
             builder.push(sim::WALL_START_MS, None, Some(value.as_bytes()), &[]);
         }
@@ -122,7 +126,7 @@ impl TransactionalClient {
         }
     }
 
-    /// Adds the partition and writes: the error.
+    /// Adds the partition, writes `values`, and returns the error code.
     pub(super) async fn write(&mut self, topic: &str, partition: i32, values: &[&str]) -> i16 {
         assert_eq!(self.add(topic, partition).await, 0);
         let request = self.request(topic, partition, values);
@@ -137,7 +141,8 @@ impl TransactionalClient {
         }
     }
 
-    /// Writes, if `is_repeated` twice at once as after a lost answer, until it is in the log: once.
+    /// Retries a write until it succeeds, and checks that the batch is appended only once. If `is_repeated`
+    /// is true, each attempt sends the request twice, as a client does after a lost response.
     pub(super) async fn write_again_and_again(
         &mut self,
         topic: &str,
@@ -155,7 +160,7 @@ impl TransactionalClient {
                 self.client.send(&request, version).await;
             }
             for _ in 0..count {
-                let frame = self.client.receive().await.expect("answered");
+                let frame = self.client.receive().await.expect("receives a response");
                 let decoded = wire::decode_response(frame, ProduceRequest::API_KEY, version);
                 let (_, answer): (_, ProduceResponse) = decoded.expect("decodes");
                 let answer = &answer.responses[0].partition_responses[0];
@@ -170,7 +175,7 @@ impl TransactionalClient {
         }
     }
 
-    /// The error of committing an offset of partition 0 within the transaction.
+    /// Commits an offset of partition 0 in the transaction and returns the error code.
     pub(super) async fn send_offset(&mut self, group: &str, topic: &str, offset: i64) -> i16 {
         if self.level == Level::One {
             let request = AddOffsetsToTxnRequest {
@@ -218,7 +223,7 @@ impl TransactionalClient {
         }
     }
 
-    /// Commits or aborts.
+    /// Commits or aborts the transaction.
     pub(super) async fn end(&mut self, is_commit: bool) {
         let request = EndTxnRequest {
             transactional_id: self.id.into(),

@@ -1,4 +1,5 @@
-//! Transactions through the whole broker: what readers of committed records see of them, whatever happens.
+//! Tests of transactions through the whole broker, and of what `read_committed` consumers see, including
+//! after failures.
 
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
@@ -16,7 +17,7 @@ const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
 const UNSTABLE_OFFSET_COMMIT: i16 = 88;
 const TRANSACTION_ABORTABLE: i16 = 120;
 
-/// What a consumer of committed records is given, and the last stable offset.
+/// Returns the values that a `read_committed` consumer receives, and the last stable offset.
 pub(super) async fn read_committed(client: &mut Client, topic: &str, partition: i32) -> (Vec<String>, i64) {
     let request = FetchRequest { isolation_level: READ_COMMITTED, ..fetch_request(topic, partition, 0, 0) };
     let response = client.call(&request, 11).await;
@@ -35,8 +36,9 @@ pub(super) async fn read_committed(client: &mut Client, topic: &str, partition: 
         return (values, answer.last_stable_offset);
     };
     for scanned in scan_batches(bytes) {
-        let Ok(Scanned::Batch(batch)) = scanned else { panic!("a whole batch of magic 2") };
-        let (header, id) = (&batch.header, batch.header.producer_id.0);
+        let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
+        let header = &batch.header;
+        let id = batch.header.producer_id.0;
         while aborted.first().is_some_and(|(first, _)| *first <= header.last_offset().0) {
             inside.push(aborted.remove(0).1);
         }
@@ -58,14 +60,14 @@ async fn start_without_verification(host: &SimHost) -> Running<SimHost> {
     start_with(host, &configs).await.expect("starts")
 }
 
-/// The same, once the last stable offset is `stable`.
+/// Waits until the last stable offset is exactly `stable`, and returns the committed values.
 async fn read_up_to(host: &SimHost, client: &mut Client, partition: i32, stable: i64) -> Vec<String> {
     let (values, found) = read_beyond(host, client, partition, stable).await;
     assert_eq!(found, stable);
     values
 }
 
-/// The same, once the last stable offset is at least `stable`.
+/// Waits until the last stable offset is at least `stable`, and returns the committed values and that offset.
 async fn read_beyond(host: &SimHost, client: &mut Client, partition: i32, stable: i64) -> (Vec<String>, i64) {
     for _ in 0..1_000 {
         let (values, found) = read_committed(client, "t", partition).await;
@@ -74,11 +76,11 @@ async fn read_beyond(host: &SimHost, client: &mut Client, partition: i32, stable
         }
         host.sleep_until(host.mono().plus_ms(10)).await;
     }
-    panic!("the last stable offset does not move on");
+    panic!("the last stable offset is stuck");
 }
 
 #[test]
-fn committed_transactions_are_seen_whole_and_aborted_ones_not_at_all() {
+fn committed_transactions_are_fully_visible_and_aborted_ones_are_invisible() {
     for level in [Level::One, Level::Two] {
         sim::run(1, move |host| async move {
             let running = start_with(&host, &small_internal_topics()).await.expect("starts");
@@ -88,7 +90,11 @@ fn committed_transactions_are_seen_whole_and_aborted_ones_not_at_all() {
             assert_eq!(producer.write("t", 0, &["a", "b"]).await, 0);
             assert_eq!(producer.write("t", 1, &["c"]).await, 0);
             assert_eq!(producer.write("t", 0, &["d"]).await, 0);
-            assert_eq!(read_committed(&mut reader, "t", 0).await, (Vec::new(), 0), "it is open");
+            assert_eq!(
+                read_committed(&mut reader, "t", 0).await,
+                (Vec::new(), 0),
+                "the transaction is still open"
+            );
             producer.end(true).await;
             assert_eq!(read_up_to(&host, &mut reader, 0, 4).await, ["a", "b", "d"]);
             assert_eq!(read_up_to(&host, &mut reader, 1, 2).await, ["c"]);
@@ -101,9 +107,9 @@ fn committed_transactions_are_seen_whole_and_aborted_ones_not_at_all() {
     }
 }
 
-/// The first one waits for the coordinator, and the others for it.
+/// The first batch waits for the coordinator, and the other batches wait for the first.
 #[test]
-fn batches_that_come_at_once_keep_their_order_behind_the_first_of_a_transaction() {
+fn pipelined_batches_keep_their_order_while_the_first_waits_for_the_coordinator() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &small_internal_topics()).await.expect("starts");
         let mut reader = Client::connect(&host, &running);
@@ -115,7 +121,7 @@ fn batches_that_come_at_once_keep_their_order_behind_the_first_of_a_transaction(
                 producer.client.send(&request, 12).await;
             }
             for place in 0..5 {
-                let frame = producer.client.receive().await.expect("answered");
+                let frame = producer.client.receive().await.expect("receives a response");
                 let (_, body) = wire::decode_response(frame, ProduceRequest::API_KEY, 12).expect("decodes");
                 assert_eq!(base_offset(&body), round * 6 + place);
             }
@@ -127,7 +133,7 @@ fn batches_that_come_at_once_keep_their_order_behind_the_first_of_a_transaction(
 }
 
 #[test]
-fn batches_of_no_transaction_are_refused_as_their_versions_know() {
+fn batches_outside_a_transaction_are_rejected_with_the_error_of_their_version() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &small_internal_topics()).await.expect("starts");
         let mut producer = TransactionalClient::begin(&host, &running, "x", Level::One).await;
@@ -143,16 +149,16 @@ fn batches_of_no_transaction_are_refused_as_their_versions_know() {
         assert_eq!(error(producer.client.call(&nameless, 9).await), TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
         let other = ProduceRequest { transactional_id: Some("y".into()), ..request.clone() };
         assert_eq!(error(producer.client.call(&other, 12).await), INVALID_PRODUCER_ID_MAPPING);
-        // Another instance begins; this one is fenced.
+        // A new instance of the producer starts and fences this one.
         TransactionalClient::begin(&host, &running, "x", Level::One).await;
         assert_eq!(error(producer.client.call(&request, 12).await), INVALID_PRODUCER_EPOCH);
         let (values, stable) = read_committed(&mut producer.client, "t", 0).await;
-        assert_eq!((values, stable), (Vec::new(), 0), "none is in the log");
+        assert_eq!((values, stable), (Vec::new(), 0), "no batch should be in the log");
     });
 }
 
 #[test]
-fn without_verification_an_old_clients_batch_is_taken_as_it_comes() {
+fn without_verification_an_old_clients_batch_is_appended_unchecked() {
     sim::run(1, |host| async move {
         let running = start_without_verification(&host).await;
         let mut producer = TransactionalClient::begin(&host, &running, "x", Level::One).await;
@@ -163,23 +169,24 @@ fn without_verification_an_old_clients_batch_is_taken_as_it_comes() {
 }
 
 #[test]
-fn offsets_of_a_producer_that_cannot_be_are_refused_even_without_verification() {
+fn offsets_with_an_invalid_producer_id_are_rejected_even_without_verification() {
     sim::run(1, |host| async move {
         let running = start_without_verification(&host).await;
         let mut producer = TransactionalClient::begin(&host, &running, "x", Level::One).await;
         prepare(&host, &mut producer.client).await;
-        (producer.producer_id, producer.epoch) = (-1, -1);
+        producer.producer_id = -1;
+        producer.epoch = -1;
         for version in 0..=5 {
             let request = producer.offset_request("g", "t", 5);
             let answer = producer.client.call(&request, version).await;
             assert_eq!(answer.topics[0].partitions[0].error_code, INVALID_PRODUCER_ID_MAPPING, "{version}");
         }
-        assert_eq!(stable_offset(&mut producer.client, "g").await, (0, -1), "nothing is pending");
+        assert_eq!(stable_offset(&mut producer.client, "g").await, (0, -1), "no offset should be pending");
     });
 }
 
 #[test]
-fn offsets_by_topic_id_name_what_is_not_there() {
+fn txn_offset_commit_by_topic_id_reports_unknown_topics_partitions_and_groups() {
     sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut producer = TransactionalClient::begin(&host, &running, "x", Level::Two).await;
@@ -201,7 +208,7 @@ fn offsets_by_topic_id_name_what_is_not_there() {
             (with(known, 7, -1), ErrorCode::UnknownTopicOrPartition),
             (with(Uuid(77), 0, -1), ErrorCode::UnknownTopicId),
             (with(Uuid::ZERO, 0, -1), ErrorCode::UnknownTopicId),
-            // Nobody is a member of a group that is not there.
+            // A generation implies group membership, which is impossible if the group does not exist.
             (
                 TxnOffsetCommitRequest { group_id: "absent".into(), ..with(known, 0, 3) },
                 ErrorCode::GroupIdNotFound,
@@ -234,7 +241,7 @@ fn a_batch_that_waits_for_its_coordinator_stays_within_the_memory_budget() {
         let claimed = running.broker().memory.used_bytes();
         assert!(claimed >= value.len(), "{claimed} bytes are claimed");
         slow.into_iter().for_each(|(log, partition)| partition.give_log_back(&host, log));
-        producer.client.receive().await.expect("answered");
+        producer.client.receive().await.expect("receives a response");
         host.sleep_until(host.mono().plus_ms(50)).await;
         assert_eq!(running.broker().memory.used_bytes(), 0);
         assert_eq!(read_up_to(&host, &mut producer.client, 0, 0).await, Vec::<String>::new());
@@ -249,14 +256,14 @@ async fn stable_offset(client: &mut Client, group: &str) -> (i16, i64) {
 }
 
 #[test]
-fn offsets_of_a_transaction_count_once_it_commits() {
+fn transactional_offsets_take_effect_when_the_transaction_commits() {
     for level in [Level::One, Level::Two] {
         sim::run(1, move |host| async move {
             let running = start_with(&host, &small_internal_topics()).await.expect("starts");
             let mut reader = Client::connect(&host, &running);
             prepare(&host, &mut reader).await;
             let mut producer = TransactionalClient::begin(&host, &running, "x", level).await;
-            // Nobody asked for it to be in the transaction.
+            // The group was never added to the transaction.
             let stray = producer.offset_request("g", "t", 3);
             for (version, expected) in [(0, INVALID_TXN_STATE), (4, TRANSACTION_ABORTABLE)] {
                 let answer = producer.client.call(&stray, version).await;
@@ -271,7 +278,7 @@ fn offsets_of_a_transaction_count_once_it_commits() {
                     host.sleep_until(host.mono().plus_ms(5)).await;
                 }
                 assert_eq!(stable_offset(&mut reader, "g").await, (0, left));
-                // A request that comes late must not cost the group its coordinator.
+                // A late request must not cause the group's coordinator to be unloaded.
                 let late = producer.client.call(&before, 3).await.topics[0].partitions[0].error_code;
                 assert!([INVALID_TXN_STATE, INVALID_PRODUCER_EPOCH].contains(&late), "{late}");
                 assert_eq!(stable_offset(&mut reader, "g").await, (0, left));
@@ -283,7 +290,7 @@ fn offsets_of_a_transaction_count_once_it_commits() {
 }
 
 #[test]
-fn what_was_committed_survives_a_power_cut_and_what_was_not_is_never_seen() {
+fn committed_transactions_survive_a_power_cut_and_uncommitted_ones_stay_invisible() {
     for level in [Level::One, Level::Two] {
         let disk = Arc::new(MemoryDisk::default());
         sim::run_on(1, disk.clone(), move |host| async move {
@@ -299,22 +306,24 @@ fn what_was_committed_survives_a_power_cut_and_what_was_not_is_never_seen() {
             assert_eq!(producer.send_offset("g", "t", 5).await, 0);
             let mut other = TransactionalClient::begin(&host, &running, "y", level).await;
             assert_eq!(other.write("t", 1, &["never"]).await, 0);
-            // Decided; the markers are on their way.
+            // When this returns, the commit is decided, but the markers may not be written yet.
             producer.end(true).await;
         });
         for seed in 0..10 {
             sim::run_on(2, Arc::new(disk.after_power_cut(seed)), move |host| async move {
                 let running = start_with(&host, &small_internal_topics()).await.expect("starts");
                 let mut reader = Client::connect(&host, &running);
-                // Nobody knows whether the marker was written before the cut: it comes again.
+                // The coordinator cannot know whether the marker was written before the power cut, so it
+                // writes the marker again.
                 assert_eq!(read_beyond(&host, &mut reader, 0, 4).await.0, ["b"]);
-                // The group's marker may still be on its way, and only a stable fetch waits for it.
+                // The group's marker may still be pending. Only an OffsetFetch with `require_stable` takes
+                // that into account.
                 while committed(&host, &mut reader, "g").await == Ok(-1) {
                     assert_ne!(stable_offset(&mut reader, "g").await, (0, -1), "seed {seed}");
                     host.sleep_until(host.mono().plus_ms(5)).await;
                 }
                 assert_eq!(stable_offset(&mut reader, "g").await, (0, 5));
-                // A new instance ends what the other one left open.
+                // A new instance of the producer ends the transaction that the old one left open.
                 let mut other = TransactionalClient::begin(&host, &running, "y", level).await;
                 assert_eq!(other.write("t", 1, &["d"]).await, 0);
                 other.end(true).await;

@@ -1,7 +1,7 @@
-//! Every API in every version that is served: what succeeds and what fails is answered.
+//! Checks that every supported version of every API returns a response, both on success and on failure.
 //!
-//! A field that a version does not have must keep its default in the answer, else the
-//! connection would be closed; and errors set other fields than successes do.
+//! A response field that a version does not have must keep its default value, or the broker would close the
+//! connection. Failures are covered because they set different fields than successes do.
 
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::alter_configs::{AlterConfigsRequest, AlterConfigsResource};
@@ -30,10 +30,11 @@ use super::transaction_versions::transactions;
 use super::*;
 use crate::handlers::SERVED;
 
-/// One topic that exists, one that does not, one that cannot.
+/// An existing topic, a missing topic and an invalid topic name.
 pub(super) const NAMES: [&str; 3] = ["t", "missing", "bad name"];
 
-/// Sends `make(version)` in all versions; what does not decode or is not answered panics.
+/// Sends `build_request(version)` in every version, and records the API in `tried`. Panics if a response is
+/// missing or does not decode.
 pub(super) async fn all_versions<R: Request>(
     client: &mut Client,
     tried: &mut Vec<i16>,
@@ -46,7 +47,7 @@ pub(super) async fn all_versions<R: Request>(
 }
 
 #[test]
-fn every_version_of_every_api_answers_successes_and_failures() {
+fn every_version_of_every_api_responds_on_success_and_failure() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -62,7 +63,7 @@ fn every_version_of_every_api_answers_successes_and_failures() {
         transactions(&host, &running, &mut client, &mut tried).await;
         share::all_their_versions(&mut client, id, &mut tried).await;
         let untried: Vec<_> = SERVED.iter().filter(|api| !tried.contains(&api.code())).collect();
-        assert!(untried.is_empty(), "not tried: {untried:?}");
+        assert!(untried.is_empty(), "these APIs were not tested: {untried:?}");
     });
 }
 
@@ -160,7 +161,7 @@ async fn topics(client: &mut Client, tried: &mut Vec<i16>) {
         all_versions(client, tried, |version| MetadataRequest {
             topics: wanted.map(|names| names.iter().map(|name| metadata_topic(name)).collect()).or_else(
                 || {
-                    // Version 0 has no null.
+                    // In version 0 the topic list is not nullable.
                     (version == 0).then(Vec::new)
                 },
             ),
@@ -220,7 +221,7 @@ fn metadata_topic(name: &str) -> MetadataRequestTopic {
 }
 
 async fn configs(client: &mut Client, tried: &mut Vec<i16>) {
-    // Topic, broker, broker logger, client metrics, group, none at all.
+    // The resource types are topic, broker, broker logger, client metrics, group and an invalid one.
     let resources = [2, 4, 8, 16, 32, 99].map(|kind| NAMES.map(|name| (kind, name)));
     let resources = || resources.iter().flatten().copied().chain([(4, "1"), (4, "")]);
     all_versions(client, tried, |_| DescribeConfigsRequest {

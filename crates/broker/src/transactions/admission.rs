@@ -1,11 +1,11 @@
-//! May a producer's records join its transaction in these partitions? (KIP-890)
+//! Decides whether a producer's records may join its transaction in a set of partitions (KIP-890).
 //!
-//! The log is asked first, and the transaction coordinator only where the log knows of no open transaction:
-//! before Produce 12 and TxnOffsetCommit 5 whether the partition was added, from then on to add it. What it
-//! deliberately does not do: append.
+//! The log is checked first. The transaction coordinator is contacted only if the log knows of no open
+//! transaction. Before Produce 12 and TxnOffsetCommit 5, the coordinator verifies that the partition was
+//! added; from those versions on, it adds the partition. This module does not append the records.
 //!
-//! **Invariant:** whoever is admitted was known to the coordinator after the log's last marker, or the log
-//! itself refuses the records.
+//! **Invariant:** either the coordinator confirmed an admitted producer after the log's last marker, or the
+//! log itself rejects the records.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use crate::request;
 use klamm_host::Host;
 use klamm_storage::partition::Partition;
 
-/// What a client knows of transactions, by the version of its request.
+/// The transaction features that a client supports, derived from the version of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientLevel {
-    /// Partitions were added before; it does not know TRANSACTION_ABORTABLE.
+    /// The client adds partitions explicitly and does not understand `TRANSACTION_ABORTABLE`.
     Old,
-    /// It knows.
+    /// The client adds partitions explicitly and understands `TRANSACTION_ABORTABLE`.
     KnowsAbortable,
-    /// Its records add their partitions (transaction version 2).
+    /// The client's writes add their partitions implicitly (transaction version 2).
     AddsPartitions,
 }
 
@@ -48,20 +48,20 @@ impl ClientLevel {
         }
     }
 
-    /// Whether anybody is asked at all.
+    /// Returns whether this client's writes must be checked against the log and the coordinator.
     pub(crate) fn asks<H: Host>(self, broker: &Broker<H>) -> bool {
         self == Self::AddsPartitions || coordinator::are_transactions_verified(&broker.layers.load())
     }
 }
 
-/// Records that want to join.
+/// A write to one partition that is to become part of a transaction.
 pub(crate) struct Claim {
     pub(crate) partition: Arc<Partition>,
-    /// -1 for a coordinator's.
+    /// The sequence of the first record, or -1 for records that a coordinator writes.
     pub(crate) base_sequence: i32,
 }
 
-/// Whether each claim may go on to its log, or the error that its client is told.
+/// Returns, for each claim, `Ok` if its records may be appended, or the error to send to the client.
 pub(crate) async fn admit<H: Host>(
     broker: &Broker<H>,
     transactional_id: &str,
@@ -138,11 +138,11 @@ async fn note<H: Host>(
         Err(error) if may_change(error) => {}
         Err(_) => log.refuse_verification(id, epoch, ticket),
     });
-    // Without a log there is nothing to append to, as the append will say.
+    // If the log is gone, the append that follows fails and reports the error.
     let _ = noted.await;
 }
 
-/// True if the same question may soon have another answer.
+/// Returns whether a retry of the same request may soon get a different response.
 fn may_change(error: ErrorCode) -> bool {
     matches!(
         error,
@@ -154,7 +154,7 @@ fn may_change(error: ErrorCode) -> bool {
     )
 }
 
-/// A producer expects other errors here than from its coordinator.
+/// Maps a coordinator error to the error that a producer expects in response to a write.
 fn for_client(error: ErrorCode, level: ClientLevel) -> ErrorCode {
     match error {
         ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,

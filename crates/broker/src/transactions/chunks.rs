@@ -1,19 +1,20 @@
-//! Many writes of one request or transaction, a bounded number of them at a time.
+//! Runs the many writes of one request or transaction with bounded concurrency.
 //!
-//! What it deliberately does not do: try again, or keep an order among writes that are under way.
+//! This module does not retry, and it does not order the writes that are in flight together.
 //!
-//! **Invariants:** at most [`UNDER_WAY_MAX`] exist at once, however many are asked for; other tasks run
-//! between two chunks; results come in the order of what was asked.
+//! **Invariants:** at most [`IN_FLIGHT_MAX`] futures exist at once, however many are requested. Other tasks
+//! can run between two chunks. Results are returned in input order.
 
 use std::future::Future;
 
 use futures_util::future::join_all;
 
-/// Enough for one flush to cover many, few enough that a request of millions takes no memory.
+/// Large enough for one flush to cover many writes, and small enough that a request with millions of entries
+/// needs little memory.
 const UNDER_WAY_MAX: usize = 256;
 
-/// Makes and runs `futures` in chunks, and gives their results in order. A chunk begins in order, and all of
-/// it before the first wait.
+/// Creates and runs `futures` one chunk at a time, and returns their results in order. All futures of a chunk
+/// are started, in order, before this function first waits.
 pub(crate) async fn in_chunks<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let mut futures = futures.into_iter();
     let mut results = Vec::with_capacity(futures.size_hint().0);
@@ -23,7 +24,8 @@ pub(crate) async fn in_chunks<F: Future>(futures: impl IntoIterator<Item = F>) -
         if results.len() - before < UNDER_WAY_MAX {
             return results;
         }
-        // What is refused at once waits for nothing, and would keep a network worker for itself.
+        // Futures that fail immediately never yield, so without this the loop could monopolize a network
+        // worker.
         tokio::task::yield_now().await;
     }
 }
@@ -37,11 +39,12 @@ mod tests {
     use klamm_host::sim;
 
     #[test]
-    fn a_chunk_at_a_time_is_under_way_and_results_keep_their_order() {
+    fn one_chunk_is_in_flight_at_a_time_and_results_keep_their_order() {
         sim::run(1, |_host| async {
             for count in [0, 1, UNDER_WAY_MAX - 1, UNDER_WAY_MAX, UNDER_WAY_MAX + 1, 10 * UNDER_WAY_MAX] {
-                let (under_way, most, polls) = (Cell::new(0), Cell::new(0), Cell::new(0));
-                let (under_way, most, polls) = (&under_way, &most, &polls);
+                let under_way = &Cell::new(0);
+                let most = &Cell::new(0);
+                let polls = &Cell::new(0);
                 let futures = (0..count).map(|at| {
                     under_way.set(under_way.get() + 1);
                     most.set(most.get().max(under_way.get()));
@@ -64,7 +67,7 @@ mod tests {
                 assert_eq!(in_chunks(futures).await, (0..count).collect::<Vec<_>>());
                 assert_eq!(most.get(), count.min(UNDER_WAY_MAX));
                 let needed: usize = (0..count).map(|at| at % 7 + 1).sum();
-                assert_eq!(polls.get(), needed, "only what was woken is polled");
+                assert_eq!(polls.get(), needed, "only woken futures should be polled");
             }
         });
     }

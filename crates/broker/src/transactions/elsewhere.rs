@@ -1,6 +1,6 @@
-//! Transactions of which some part is on another broker: its coordinator, or partitions that need a marker.
+//! Requests to other brokers, for transactions whose coordinator or partitions are on another broker.
 //!
-//! What it deliberately does not do: try again.
+//! This module does not retry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use super::markers::{Marker, MarkerError};
 use crate::broker::Broker;
 use klamm_host::Host;
 
-/// From here on brokers ask for the partitions that they lead (KIP-890).
+/// The first version of AddPartitionsToTxn that brokers can send for the partitions that they lead (KIP-890).
 const ADD_VERSION_MIN: i16 = 4;
 const MARKERS_VERSION_MIN: i16 = 1;
 
-/// Has the coordinator on `node` add `partitions` to the transaction of `producer`, or verify that they are in it. Those that
-/// were to be verified and are not in it come back.
+/// Requests that the coordinator on `node` add `partitions` to the transaction of `producer`, or only verify
+/// that they are in it. With `verify_only`, returns the partitions that are not in the transaction.
 pub(super) async fn add<H: Host>(
     broker: &Broker<H>,
     node: NodeId,
@@ -63,7 +63,8 @@ pub(super) async fn add<H: Host>(
     Ok(missing)
 }
 
-/// Has brokers write `marker` into the partitions that each leads, in one request for each; results come in order.
+/// Sends `marker` to the leaders of `partitions`, with one request for each broker. Returns the results in
+/// the order of `partitions`.
 pub(super) async fn write_markers<H: Host>(
     broker: &Broker<H>,
     marker: &Marker,
@@ -120,7 +121,7 @@ pub(super) async fn write_markers<H: Host>(
             ErrorCode::InvalidProducerEpoch | ErrorCode::TransactionCoordinatorFenced => {
                 MarkerError::Refused(error)
             }
-            // It may not know the topic yet, or its leadership.
+            // The broker may not know yet about the topic, or that it is the leader.
             error => MarkerError::Unavailable(error),
         })
     };

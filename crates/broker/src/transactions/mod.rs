@@ -1,7 +1,8 @@
-//! How the broker's other parts reach its transaction coordinator, and what they do for it.
+//! The interface between the transaction coordinator and the rest of the broker.
 //!
-//! `performer` does what the machines want done: the markers of ended transactions. What it deliberately
-//! does not do: decide (`klamm_coordinator::transaction` does), keep state.
+//! The functions here send requests to the coordinator. `performer` carries out the work that the
+//! coordinator's state machines request, which is to write the markers of ended transactions. This module
+//! keeps no state and makes no decisions; `klamm_coordinator::transaction` does both.
 
 pub(crate) mod admission;
 pub(crate) mod chunks;
@@ -23,10 +24,12 @@ use crate::broker::Broker;
 use crate::coordinator::Unavailable;
 use klamm_host::Host;
 
-/// The coordinator's response to a producer's request, unless another broker may have taken over.
+/// Returns the coordinator's response to a producer's request, or `NOT_COORDINATOR` if another broker may
+/// have taken over.
 ///
-/// Many responses need no write, such as that a partition is already in the transaction. A deposed coordinator would give
-/// them about an earlier transaction, and the producer's next records would end up in that one.
+/// Many responses need no write, for example when a partition is already in the transaction. A deposed
+/// coordinator would base them on an earlier transaction, and the producer's next records would end up in
+/// that transaction.
 async fn ask_as_leader<H: Host, A>(
     broker: &Broker<H>,
     transactional_id: &str,
@@ -41,7 +44,8 @@ async fn ask_as_leader<H: Host, A>(
     Ok(answer)
 }
 
-/// Who a producer is now, with a producer id that nobody had before if the coordinator needs one.
+/// Sends a request that returns the producer's ID and epoch. If the coordinator needs a new producer ID, this
+/// allocates one and sends the request again.
 pub(crate) async fn ask_with_fresh_id<H: Host>(
     broker: &Broker<H>,
     transactional_id: &str,
@@ -50,17 +54,18 @@ pub(crate) async fn ask_with_fresh_id<H: Host>(
     if let Some(result) = ask_as_leader(broker, transactional_id, question(None)).await? {
         return result;
     }
-    // Without an id the client asks again.
+    // If no ID can be allocated, return an error that the client retries.
     let fresh = broker.producer_ids.next(&broker.controller).await;
     let fresh = fresh.map_err(|_| ErrorCode::CoordinatorNotAvailable)?;
     let answer = ask_as_leader(broker, transactional_id, question(Some(fresh))).await?;
     answer.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
 }
 
-/// Which of `partitions` are not in the transaction of `producer`: those may not be written.
+/// Returns those of `partitions` that are not in the transaction of `producer`. The producer may not write to
+/// them.
 ///
 /// # Errors
-/// The coordinator's, for all of them.
+/// Returns the coordinator's error, which applies to all partitions.
 pub(crate) async fn verify<H: Host>(
     broker: &Broker<H>,
     transactional_id: &str,
@@ -72,10 +77,11 @@ pub(crate) async fn verify<H: Host>(
     ask_as_leader(broker, transactional_id, question).await?
 }
 
-/// Lets `partitions` join the transaction of `producer`, whose client follows `client_version`.
+/// Adds `partitions` to the transaction of `producer`. `client_version` is the transaction version that the
+/// client uses.
 ///
 /// # Errors
-/// The coordinator's, for all of them.
+/// Returns the coordinator's error, which applies to all partitions.
 pub(crate) async fn add<H: Host>(
     broker: &Broker<H>,
     transactional_id: &str,
@@ -88,8 +94,8 @@ pub(crate) async fn add<H: Host>(
     ask_as_leader(broker, transactional_id, questions::add_partitions(request)).await?
 }
 
-/// As [`add`] or [`verify`], wherever the coordinator of `transactional_id` is. What was to be verified and is not in the
-/// transaction comes back.
+/// Like [`add`] or [`verify`], but works whether the coordinator of `transactional_id` is on this broker or
+/// on another. With `verify_only`, returns the partitions that are not in the transaction.
 async fn add_anywhere<H: Host>(
     broker: &Broker<H>,
     transactional_id: &str,

@@ -1,4 +1,5 @@
-//! Share sessions and the two requests (F1 to F9). Rights are compared with Kafka's in `e2e/tests/rights.rs`.
+//! Tests of share sessions and of the ShareFetch and ShareAcknowledge requests. The end-to-end tests compare
+//! their authorization with Kafka's, in `e2e/tests/rights.rs`.
 
 use klamm_protocol::messages::share_fetch::{AcknowledgementBatch, ForgottenTopic};
 
@@ -19,7 +20,7 @@ fn told(response: &ShareFetchResponse) -> Vec<i32> {
 }
 
 #[test]
-fn f1_a_stale_or_invented_epoch_is_refused_and_changes_nothing() {
+fn a_stale_or_invalid_session_epoch_is_rejected_and_changes_nothing() {
     run(&[], async |queue| {
         let mut stranger = queue.connect("a");
         assert_eq!(stranger.say(0, 0, ACCEPT).await, Err(ErrorCode::InvalidShareSessionEpoch));
@@ -45,7 +46,7 @@ fn f1_a_stale_or_invented_epoch_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn f2_a_full_table_slows_newcomers_down_and_who_vanishes_leaves_nothing() {
+fn a_full_session_cache_delays_new_members_and_a_disconnect_frees_its_sessions() {
     run(&[], async |queue| {
         for round in 0..5 {
             let mut crowd = queue.connect("late");
@@ -68,7 +69,7 @@ fn f2_a_full_table_slows_newcomers_down_and_who_vanishes_leaves_nothing() {
 }
 
 #[test]
-fn f3_f7_partitions_stay_until_they_are_forgotten_and_take_turns() {
+fn partitions_stay_in_the_session_until_forgotten_and_are_served_round_robin() {
     run(&[], async |queue| {
         let mut member = queue.connect("a");
         assert_eq!(told(&member.fetch(|it| with_partition(it, 1)).await), [0, 1]);
@@ -89,9 +90,10 @@ fn f3_f7_partitions_stay_until_they_are_forgotten_and_take_turns() {
 }
 
 #[test]
-fn f4_the_end_of_a_connection_closes_its_session_unless_that_was_replaced() {
+fn closing_a_connection_closes_its_session_unless_the_session_was_replaced() {
     run(&[], async |queue| {
-        let (mut old, mut other) = (queue.member("a").await, queue.member("b").await);
+        let mut old = queue.member("a").await;
+        let mut other = queue.member("b").await;
         queue.produce(0, &["x"]).await;
         old.take(1).await;
         old.begin_to_wait(1).await;
@@ -109,7 +111,7 @@ fn f4_the_end_of_a_connection_closes_its_session_unless_that_was_replaced() {
 }
 
 #[test]
-fn f5_acknowledgements_free_the_window_for_their_own_fetch_and_the_last_releases_the_rest() {
+fn acknowledgements_free_the_window_for_the_same_fetch_and_the_final_fetch_releases_the_rest() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         queue.set("share.partition.max.record.locks", "100").await;
@@ -125,7 +127,7 @@ fn f5_acknowledgements_free_the_window_for_their_own_fetch_and_the_last_releases
 }
 
 #[test]
-fn f6_a_renewal_fetches_nothing_and_may_be_switched_off() {
+fn a_renewal_fetches_no_records_and_can_be_disabled() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"; 2]).await;
@@ -146,7 +148,7 @@ fn f6_a_renewal_fetches_nothing_and_may_be_switched_off() {
 }
 
 #[test]
-fn f8_what_is_not_there_has_its_error_and_a_deleted_topic_lets_all_go_who_wait() {
+fn unknown_topics_partitions_and_groups_fail_and_deleting_a_topic_completes_waiting_fetches() {
     run(&[], async |queue| {
         let errors =
             |response| partitions(&response).map(|it| ErrorCode::of(it.error_code)).collect::<Vec<_>>();
@@ -183,7 +185,7 @@ fn f8_what_is_not_there_has_its_error_and_a_deleted_topic_lets_all_go_who_wait()
 }
 
 #[test]
-fn f9_a_quota_is_asked_before_records_are_acquired() {
+fn the_quota_is_checked_before_records_are_acquired() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         for _ in 0..3 {
@@ -197,16 +199,18 @@ fn f9_a_quota_is_asked_before_records_are_acquired() {
 }
 
 #[test]
-fn f9_members_whose_debt_outlasts_their_locks_acknowledge_in_time_and_get_their_rate() {
+fn members_throttled_for_longer_than_their_locks_still_acknowledge_in_time_and_get_their_rate() {
     run(&[], async |queue| {
         queue.member("first").await;
         for _ in 0..40 {
             queue.produce(0, &[&"x".repeat(20_000)]).await;
         }
         queue.admin.call(&quota("user", "consumer_byte_rate", 1e3), 1).await;
-        let (queue, end) = (&*queue, queue.host.mono().plus_ms(300_000));
+        let queue = &*queue;
+        let end = queue.host.mono().plus_ms(300_000);
         let counts = futures_util::future::join_all(["a", "b", "c"].map(async |id| {
-            let (mut member, mut count) = (queue.connect(id), 0);
+            let mut member = queue.connect(id);
+            let mut count = 0;
             while queue.host.mono() < end {
                 for (first, last, delivery_count) in member.take(9).await {
                     assert_eq!((delivery_count, member.say(first, last, ACCEPT).await), (1, Ok(())));
@@ -221,7 +225,7 @@ fn f9_members_whose_debt_outlasts_their_locks_acknowledge_in_time_and_get_their_
 }
 
 #[test]
-fn a_stop_waits_for_no_share_fetch() {
+fn shutdown_does_not_wait_for_share_fetches() {
     sim::run(1, async |host| {
         let queue = Queue::start(host.clone(), Arc::default(), &small_internal_topics()).await;
         let mut members = [queue.member("a").await, queue.member("b").await];
