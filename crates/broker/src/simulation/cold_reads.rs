@@ -1,5 +1,7 @@
-//! Old segments that no longer lie in memory: they are read where that may wait, whatever of them is cold. The simulated
-//! disk refuses a wait anywhere else.
+//! Tests reads of old segments that are no longer in the page cache.
+//!
+//! Whichever of a segment's files is cold, the read must run on a thread that is allowed to block. The
+//! simulated disk rejects a blocking read on any other thread.
 
 use std::path::{Path, PathBuf};
 
@@ -13,13 +15,13 @@ use klamm_storage::read::buffers::BUFFERS_PER_REQUEST_MAX;
 const READ_COMMITTED: i8 = 1;
 const FETCH_VERSION: i16 = 11;
 
-/// Nine records in segments of two batches.
+/// Writes nine records, in segments of two batches each.
 async fn fill(host: SimHost) {
     let values: Vec<String> = (0..9).map(|number| number.to_string()).collect();
     fill_with(host, 1, "150", &values).await;
 }
 
-/// The same values in each partition.
+/// Creates topic `t` and writes the same values to each of its partitions.
 async fn fill_with(host: SimHost, partitions: i32, segment_bytes: &str, values: &[String]) {
     let running = start(&host).await;
     let mut client = Client::connect(&host, &running);
@@ -48,7 +50,11 @@ async fn fill_with(host: SimHost, partitions: i32, segment_bytes: &str, values: 
 
 fn files(disk: &MemoryDisk, partition: i32, suffix: &str) -> Vec<PathBuf> {
     let dir = PathBuf::from(format!("/data/t-{partition}"));
-    let names = disk.list_dir(&dir).expect("is there").into_iter().map(|entry| entry.name);
+    let names = disk
+        .list_dir(&dir)
+        .expect("the partition directory should exist")
+        .into_iter()
+        .map(|entry| entry.name);
     names.filter(|name| name.ends_with(suffix)).map(|name| dir.join(name)).collect()
 }
 
@@ -57,29 +63,29 @@ fn evict(disk: &MemoryDisk, suffix: &str) {
 }
 
 fn is_cold(disk: &MemoryDisk, path: &Path) -> bool {
-    let file = disk.open(path, OpenMode::Read).expect("is there");
-    file.residency(0, file.len().expect("is known")) == Residency::Cold
+    let file = disk.open(path, OpenMode::Read).expect("the file should exist");
+    file.residency(0, file.len().expect("the file length should be readable")) == Residency::Cold
 }
 
 fn has_records(partition: &PartitionData) -> bool {
     matches!(&partition.records, Some(Records::Inline(bytes)) if !bytes.is_empty())
 }
 
-/// Each fetch gives one segment; all of them, one after another.
+/// Reads all nine records, one segment per fetch.
 async fn read_all(client: &mut Client, isolation_level: i8) -> Vec<String> {
     let mut seen = Vec::new();
     while seen.len() < 9 {
-        let offset = i64::try_from(seen.len()).expect("small");
+        let offset = i64::try_from(seen.len()).expect("the offset should fit in an i64");
         let request = FetchRequest { isolation_level, ..fetch_request("t", 0, offset, 0) };
         let found = values(&client.call(&request, FETCH_VERSION).await);
-        assert!(!found.is_empty(), "at offset {offset}");
+        assert!(!found.is_empty(), "no records at offset {offset}");
         seen.extend(found);
     }
     seen
 }
 
 #[test]
-fn no_worker_waits_for_a_cold_segment_and_a_hot_one_needs_no_other_thread() {
+fn cold_read_never_blocks_a_worker_and_hot_read_is_not_offloaded() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), fill);
     let evicted = disk.clone();
@@ -87,7 +93,7 @@ fn no_worker_waits_for_a_cold_segment_and_a_hot_one_needs_no_other_thread() {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         let mut seen = Vec::new();
-        // Whatever is cold: the batches, the way to them, or both.
+        // Evict the batches, the index, or both.
         for suffix in [".log", ".index", ""] {
             for isolation_level in [0, READ_COMMITTED] {
                 evict(&evicted, suffix);
@@ -117,7 +123,7 @@ fn no_worker_waits_for_a_cold_segment_and_a_hot_one_needs_no_other_thread() {
 }
 
 #[test]
-fn what_would_not_fit_any_more_is_not_looked_for() {
+fn partition_is_not_read_from_disk_once_the_response_is_full() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), fill);
     let evicted = disk.clone();
@@ -130,7 +136,7 @@ fn what_would_not_fit_any_more_is_not_looked_for() {
         let mut request = fetch_request("hot", 0, 0, 0);
         request.topics.extend(fetch_request("t", 0, 0, 0).topics);
         request.max_bytes = 1;
-        host.note(format_args!("asked"));
+        host.note(format_args!("before the fetch"));
         let response = client.call(&request, FETCH_VERSION).await;
         drop(client);
         assert!(running.stop().await);
@@ -139,14 +145,14 @@ fn what_would_not_fit_any_more_is_not_looked_for() {
     assert_eq!(values(&response), ["h"]);
     let without_room = &response.responses[1].partitions[0];
     assert_eq!((without_room.error_code, without_room.high_watermark), (0, 9));
-    let mut asked = trace.iter().skip_while(|line| !line.ends_with("asked"));
+    let mut asked = trace.iter().skip_while(|line| !line.ends_with("before the fetch"));
     assert!(!asked.any(|line| line.contains("offload ColdRead")), "{trace:#?}");
 }
 
 #[test]
-fn what_is_read_of_an_old_segment_does_not_fill_the_page_cache() {
+fn reading_an_old_segment_does_not_fill_the_page_cache() {
     let disk = Arc::new(MemoryDisk::default());
-    // Longer than what a look for a batch brings into memory.
+    // Each value is longer than the range that a search for a batch brings into memory.
     let values_of: Vec<String> = (0..9).map(|number| number.to_string().repeat(20_000)).collect();
     let filled = values_of.clone();
     sim::run_on(1, disk.clone(), |host| async move { fill_with(host, 1, "50000", &filled).await });
@@ -163,12 +169,12 @@ fn what_is_read_of_an_old_segment_does_not_fill_the_page_cache() {
             (seen, files(&shared, 0, ".log").iter().filter(|path| is_cold(&shared, path)).count())
         });
         assert_eq!(seen, values_of);
-        assert_eq!(cold_count, 4, "all segments but the active one");
+        assert_eq!(cold_count, 4, "all segments except the active one should still be cold");
     }
 }
 
 #[test]
-fn a_request_has_so_many_buffers_and_the_rest_through_the_page_cache() {
+fn request_reads_through_the_page_cache_once_it_has_used_its_buffers() {
     const PARTITIONS: i32 = 6;
     let disk = Arc::new(MemoryDisk::default());
     let values_of: Vec<String> = (0..3).map(|number| number.to_string().repeat(20_000)).collect();
@@ -201,9 +207,10 @@ fn a_request_has_so_many_buffers_and_the_rest_through_the_page_cache() {
     assert_eq!(past_cache, BUFFERS_PER_REQUEST_MAX);
 }
 
-/// Nobody knows how much there is before he has looked: that keeps no partition behind it out of the answer.
+/// The size of a cold partition's data is unknown until it has been looked up. That must not keep later
+/// partitions out of the response.
 #[test]
-fn a_partition_that_must_be_looked_up_takes_no_more_room_than_it_fills() {
+fn cold_partition_uses_only_the_response_space_that_it_fills() {
     const PARTITIONS: i32 = 5;
     let disk = Arc::new(MemoryDisk::default());
     let one = ["1".to_owned()];
@@ -225,7 +232,7 @@ fn a_partition_that_must_be_looked_up_takes_no_more_room_than_it_fills() {
 }
 
 #[test]
-fn what_comes_from_the_disk_counts_for_what_it_is_while_a_client_waits_for_more() {
+fn cold_read_counts_its_actual_size_towards_min_bytes() {
     let disk = Arc::new(MemoryDisk::default());
     let one = ["1".to_owned()];
     sim::run_on(1, disk.clone(), |host| async move { fill_with(host, 1, "50000", &one).await });
@@ -242,14 +249,14 @@ fn what_comes_from_the_disk_counts_for_what_it_is_while_a_client_waits_for_more(
 }
 
 #[test]
-fn who_catches_up_waits_for_nothing() {
+fn fetch_that_is_catching_up_does_not_wait_for_min_bytes() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), fill);
     sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         let began = host.mono();
-        // More than a segment has, and more than a request may give.
+        // `min_bytes` is first larger than a segment, and then larger than the maximum size of a response.
         for min_bytes in [10_000, i32::MAX] {
             let request = FetchRequest { min_bytes, ..fetch_request("t", 0, 0, 5_000) };
             assert_eq!(values(&client.call(&request, FETCH_VERSION).await), ["0", "1"]);

@@ -1,4 +1,4 @@
-//! Commits of several partitions at a time, which go through the directory's journal.
+//! Tests concurrent commits to several partitions, which go through the log directory's commit journal.
 
 use std::path::Path;
 
@@ -10,10 +10,11 @@ use super::*;
 const PARTITIONS: i32 = 5;
 const ROUNDS: usize = 16;
 
-/// What each partition's producer was told to be durable.
+/// For each partition, the values that the broker acknowledged as durable.
 type Acknowledged = Vec<Vec<String>>;
 
-/// All producers at once, again and again, until the power goes; with pauses in which segments are flushed.
+/// Produces to all partitions concurrently for several rounds, or until the power is cut. Pauses between some
+/// rounds let the segments be flushed.
 async fn commit_together(
     host: &SimHost,
     running: &Running<SimHost>,
@@ -26,7 +27,7 @@ async fn commit_together(
     let mut began = 0;
     for round in 0..ROUNDS {
         if round == 2 {
-            // By now there is a journal.
+            // The journal exists after the first two rounds.
             began = disk.steps_done();
             if let Some(steps) = cut_after {
                 disk.cut_power_after(steps);
@@ -58,7 +59,7 @@ async fn started(host: SimHost, disk: Arc<MemoryDisk>, cut_after: Option<u64>) -
 }
 
 #[test]
-fn a_power_cut_at_any_step_loses_nothing_that_only_the_journal_had() {
+fn power_cut_at_any_step_loses_no_record_that_was_only_in_the_journal() {
     let disk = Arc::new(MemoryDisk::default());
     let of_run = disk.clone();
     let ((_, steps), _) = sim::run_on(1, disk.clone(), |host| started(host, of_run, None));
@@ -67,7 +68,7 @@ fn a_power_cut_at_any_step_loses_nothing_that_only_the_journal_had() {
             if path == Path::new("/data/klamm-commit-journal"))
     };
     let copies = disk.take_journal().iter().filter(|operation| is_copy(operation)).count();
-    assert!(copies >= ROUNDS / 2, "{copies} rounds went to the journal");
+    assert!(copies >= ROUNDS / 2, "only {copies} rounds were written to the journal");
     for cut in 0..steps {
         let disk = Arc::new(MemoryDisk::default());
         let of_run = disk.clone();
@@ -78,14 +79,17 @@ fn a_power_cut_at_any_step_loses_nothing_that_only_the_journal_had() {
             let mut client = Client::connect(&host, &running);
             for (partition, acknowledged) in (0..).zip(acknowledged) {
                 let found = values(&client.call(&fetch_request("t", partition, 0, 0), 11).await);
-                assert!(found.starts_with(&acknowledged), "cut at {cut}: {acknowledged:?} of {found:?}");
+                assert!(
+                    found.starts_with(&acknowledged),
+                    "power cut at step {cut}: {acknowledged:?} was acknowledged, but the log has {found:?}"
+                );
             }
         });
     }
 }
 
 #[test]
-fn a_clean_stop_leaves_no_journal_and_a_kill_one_that_the_next_start_removes() {
+fn journal_is_removed_by_a_clean_stop_or_by_the_next_start_after_a_kill() {
     let journal = Path::new("/data/klamm-commit-journal");
     for is_clean in [true, false] {
         let disk = Arc::new(MemoryDisk::default());
@@ -93,13 +97,13 @@ fn a_clean_stop_leaves_no_journal_and_a_kill_one_that_the_next_start_removes() {
         sim::run_on(1, disk.clone(), |host| async move {
             let running = start(&host).await;
             commit_together(&host, &running, &of_run, None).await;
-            assert!(of_run.exists(journal).expect("there is power"));
+            assert!(of_run.exists(journal).expect("the disk should be powered on"));
             if is_clean {
                 assert!(running.stop().await);
             }
         });
-        assert_eq!(disk.exists(journal).expect("there is power"), !is_clean);
+        assert_eq!(disk.exists(journal).expect("the disk should be powered on"), !is_clean);
         sim::run_on(2, disk.clone(), |host| async move { drop(start(&host).await) });
-        assert!(!disk.exists(journal).expect("there is power"));
+        assert!(!disk.exists(journal).expect("the disk should be powered on"));
     }
 }

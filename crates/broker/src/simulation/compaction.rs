@@ -1,5 +1,5 @@
-//! Compaction as a client sees it: superseded values go, the last ones stay, and what cannot be
-//! cleaned is skipped.
+//! Tests compaction from a client's point of view. Superseded values are removed, the latest values are kept,
+//! and logs that cannot be cleaned are skipped.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ async fn create_compacted(client: &mut Client, name: &str) {
     assert_eq!(response.topics[0].error_code, 0, "{:?}", response.topics[0].error_message);
 }
 
-/// Five keys, said again and again.
+/// Writes a new value for each of five keys in every round.
 async fn fill(client: &mut Client, topic: &str, rounds: std::ops::Range<i32>) {
     for round in rounds {
         for key in 0..5 {
@@ -44,7 +44,7 @@ async fn seen(client: &mut Client, topic: &str) -> Vec<String> {
         let Some(Records::Inline(bytes)) = &response.responses[0].partitions[0].records else { break };
         let before = offset;
         for scanned in scan_batches(bytes) {
-            let Ok(Scanned::Batch(batch)) = scanned else { panic!("a whole batch of magic 2") };
+            let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
             offset = batch.header.next_offset().0;
         }
         seen.extend(values(&response).iter().map(|value| value.split(' ').next().unwrap().to_owned()));
@@ -58,7 +58,8 @@ async fn seen(client: &mut Client, topic: &str) -> Vec<String> {
 fn metric(running: &Running<SimHost>, name: &str) -> i64 {
     let text = running.broker().render_metrics();
     let line = text.lines().find(|line| line.split(' ').next() == Some(name));
-    line.and_then(|line| line.split(' ').nth(1)?.parse().ok()).unwrap_or_else(|| panic!("{name} in {text}"))
+    line.and_then(|line| line.split(' ').nth(1)?.parse().ok())
+        .unwrap_or_else(|| panic!("metric {name} not found in {text}"))
 }
 
 async fn pass_ms(host: &SimHost, ms: u64) {
@@ -100,7 +101,7 @@ fn a_compacted_topic_keeps_the_last_values() {
     sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        // The checkpoint is known again: nothing is new.
+        // The cleaner checkpoint has been reloaded, so there is nothing new to clean.
         pass_ms(&host, 60_000).await;
         assert_eq!(metric(&running, "klamm_cleaner_cleanings_total"), 0);
         fill(&mut client, "t", 30..31).await;
@@ -110,7 +111,7 @@ fn a_compacted_topic_keeps_the_last_values() {
 }
 
 #[test]
-fn a_log_that_cannot_be_cleaned_is_skipped_and_the_others_go_on() {
+fn uncleanable_log_is_skipped_and_other_logs_are_still_cleaned() {
     let disk = Arc::new(MemoryDisk::default());
     let breaking = disk.clone();
     sim::run_on(1, disk, |host| async move {
@@ -133,14 +134,14 @@ fn a_log_that_cannot_be_cleaned_is_skipped_and_the_others_go_on() {
 }
 
 #[test]
-fn the_cleaner_can_be_slowed_down_and_turned_off() {
+fn cleaner_can_be_throttled_and_disabled() {
     sim::run(1, |host| async move {
         let slow = ["log.cleaner.io.max.bytes.per.second=100".to_owned()];
         let running = start_with(&host, &slow).await.unwrap();
         let mut client = Client::connect(&host, &running);
         create_compacted(&mut client, "t").await;
         fill(&mut client, "t", 0..30).await;
-        // 20 kB are read twice, in pieces of a segment.
+        // The cleaner reads 20 kB twice, one segment at a time.
         pass_ms(&host, 60_000).await;
         assert_eq!(metric(&running, "klamm_cleaner_cleanings_total"), 0);
         pass_ms(&host, 900_000).await;
@@ -156,9 +157,9 @@ fn the_cleaner_can_be_slowed_down_and_turned_off() {
     });
 }
 
-/// Without a recovery point the holes of a compaction look like those of a crash.
+/// Without a recovery point, the offset gaps that compaction leaves look like those that a crash leaves.
 #[test]
-fn lost_recovery_points_cost_nothing_of_a_log_that_was_compacted_once() {
+fn previously_compacted_log_loses_no_records_when_recovery_points_are_lost() {
     let disk = Arc::new(MemoryDisk::default());
     let (left, _) = sim::run_on(1, disk.clone(), |host| async move {
         let running = start(&host).await;

@@ -1,4 +1,4 @@
-//! Configs of the broker, altered and described as clients see them.
+//! Tests how clients alter and describe the broker's configs.
 
 use klamm_protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult,
@@ -19,7 +19,7 @@ const DYNAMIC_BROKER_LOGGER_CONFIG: i8 = 6;
 const KEY: &str = "sasl.kerberos.min.time.before.relogin";
 
 #[test]
-fn a_key_of_one_broker_is_altered_and_described_without_documentation() {
+fn per_broker_config_is_altered_and_described_without_documentation() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -57,7 +57,7 @@ async fn describe(client: &mut Client, resource_type: i8, name: &str, text: bool
 }
 
 #[test]
-fn every_key_has_its_text_where_somebody_asks() {
+fn every_config_has_documentation_when_it_is_requested() {
     let ((), _) = sim::run(2, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -73,13 +73,17 @@ fn every_key_has_its_text_where_somebody_asks() {
 }
 
 #[test]
-fn a_fresh_broker_says_what_was_given_at_its_start() {
+fn startup_settings_are_described_as_static_broker_configs() {
     let ((), _) = sim::run(3, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         let described = describe(&mut client, BROKER, "1", false).await;
         for key in ["listeners", "node.id", "log.dirs"] {
-            let config = described.configs.iter().find(|config| *config.name == *key).expect("described");
+            let config = described
+                .configs
+                .iter()
+                .find(|config| *config.name == *key)
+                .expect("the config should be described");
             assert_eq!(config.config_source, STATIC_BROKER_CONFIG, "{key}");
         }
     });
@@ -92,7 +96,11 @@ fn loggers_are_described_with_their_levels() {
         let mut client = Client::connect(&host, &running);
         let described = describe(&mut client, BROKER_LOGGER, "1", true).await;
         assert_eq!(described.error_code, 0);
-        let root = described.configs.iter().find(|config| *config.name == *"root").expect("described");
+        let root = described
+            .configs
+            .iter()
+            .find(|config| *config.name == *"root")
+            .expect("the root logger should be described");
         assert_eq!((root.config_source, root.read_only), (DYNAMIC_BROKER_LOGGER_CONFIG, false));
         assert!(root.value.is_some());
         let other = describe(&mut client, BROKER_LOGGER, "2", true).await;

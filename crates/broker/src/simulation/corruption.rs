@@ -1,4 +1,4 @@
-//! A byte that changed on the disk while the broker was stopped, seen through the protocol.
+//! Tests what clients see when a byte on disk has changed while the broker was stopped.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ fn answer(response: &FetchResponse) -> (i16, Vec<String>) {
     (response.responses[0].partitions[0].error_code, values(response))
 }
 
-/// Five batches of one record; the byte at `position` of the third one is changed.
+/// Returns a disk with five batches of one record each. The byte at `position` in the third batch is
+/// corrupted.
 fn stored(position: usize) -> Arc<MemoryDisk> {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
@@ -34,18 +35,19 @@ fn stored(position: usize) -> Arc<MemoryDisk> {
         let batch_bytes = bytes.len() / 5;
         bytes[2 * batch_bytes + position] ^= 0x10;
     })
-    .expect("the log is there");
+    .expect("the log should exist");
     disk
 }
 
 #[test]
-fn a_changed_byte_is_answered_with_corrupt_message_and_all_around_it_with_records() {
-    // The base offset, the length, the leader epoch, the CRC, a value.
+fn corrupt_batch_returns_corrupt_message_and_the_batches_around_it_stay_readable() {
+    // These positions are in the base offset, the length, the leader epoch, the CRC and a record value.
     for position in [7, 11, 15, 18, 66] {
         for checks in ["cold", "always"] {
             sim::run_on(2, stored(position), |host| async move {
-                let running =
-                    start_with(&host, &[format!("klamm.fetch.check.crcs={checks}")]).await.expect("starts");
+                let running = start_with(&host, &[format!("klamm.fetch.check.crcs={checks}")])
+                    .await
+                    .expect("the broker should start");
                 let mut client = Client::connect(&host, &running);
                 for _ in 0..2 {
                     let before = client.call(&fetch_request("t", 0, 0, 0), 11).await;
@@ -63,17 +65,18 @@ fn a_changed_byte_is_answered_with_corrupt_message_and_all_around_it_with_record
 }
 
 #[test]
-fn with_always_a_byte_that_changes_under_a_running_broker_is_found_too() {
+fn crc_check_always_also_detects_corruption_while_the_broker_is_running() {
     for (checks, error) in [("cold", 0), ("always", CORRUPT_MESSAGE)] {
         let disk = Arc::new(MemoryDisk::default());
         let behind_its_back = disk.clone();
         sim::run_on(1, disk, |host| async move {
-            let running =
-                start_with(&host, &[format!("klamm.fetch.check.crcs={checks}")]).await.expect("starts");
+            let running = start_with(&host, &[format!("klamm.fetch.check.crcs={checks}")])
+                .await
+                .expect("the broker should start");
             let mut client = Client::connect(&host, &running);
             client.create_topic("t", 1).await;
             client.call(&produce_request("t", 0, batch(&["a"])), 9).await;
-            behind_its_back.tamper(Path::new(LOG), |bytes| bytes[67] ^= 1).expect("there");
+            behind_its_back.tamper(Path::new(LOG), |bytes| bytes[67] ^= 1).expect("the log should exist");
             let response = client.call(&fetch_request("t", 0, 0, 0), 11).await;
             assert_eq!(response.responses[0].partitions[0].error_code, error);
         });

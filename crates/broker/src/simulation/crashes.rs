@@ -1,4 +1,5 @@
-//! What a kill at a bad moment leaves behind, and what the next start makes of it.
+//! Tests the state that a kill at an inconvenient moment leaves on disk, and how the next start recovers from
+//! it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,7 +59,7 @@ fn names(disk: &MemoryDisk) -> Vec<String> {
 }
 
 #[test]
-fn a_new_topic_does_not_inherit_the_log_start_of_its_name() {
+fn recreated_topic_does_not_inherit_the_old_log_start_offset() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let (_running, mut client) = started(&host).await;
@@ -70,7 +71,7 @@ fn a_new_topic_does_not_inherit_the_log_start_of_its_name() {
         delete_topic(&mut client).await;
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, "x").await, 0);
-        // Killed.
+        // The broker is killed here, without a clean stop.
     });
     sim::run_on(2, disk, |host| async move {
         let (_running, mut client) = started(&host).await;
@@ -79,7 +80,7 @@ fn a_new_topic_does_not_inherit_the_log_start_of_its_name() {
 }
 
 #[test]
-fn what_an_interrupted_deletion_left_is_set_aside_and_the_name_is_free() {
+fn directory_left_by_an_interrupted_deletion_is_set_aside_and_the_name_can_be_reused() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let (running, mut client) = started(&host).await;
@@ -87,7 +88,7 @@ fn what_an_interrupted_deletion_left_is_set_aside_and_the_name_is_free() {
         drop(client);
         assert!(running.stop().await);
     });
-    // The metadata has let go of the topic, its directory was not renamed yet.
+    // The topic has been removed from the metadata, but its directory has not been renamed yet.
     let stray = |disk: &MemoryDisk| {
         disk.create_dir_all(Path::new("/data/t-0")).unwrap();
         partition_metadata::write(disk, Path::new("/data/t-0"), OTHER).unwrap();
@@ -101,7 +102,7 @@ fn what_an_interrupted_deletion_left_is_set_aside_and_the_name_is_free() {
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, "x").await, 0);
         delete_topic(&mut client).await;
-        // The same while running: a removal that failed.
+        // Repeat this while the broker is running, as if removing the directory had failed.
         second
             .remove_dir_all(
                 &PathBuf::from("/data")
@@ -117,7 +118,7 @@ fn what_an_interrupted_deletion_left_is_set_aside_and_the_name_is_free() {
 }
 
 #[test]
-fn a_log_that_cannot_be_opened_keeps_its_log_start_and_the_stop_from_being_clean() {
+fn log_that_cannot_be_opened_keeps_its_start_offset_and_prevents_a_clean_shutdown() {
     let disk = Arc::new(MemoryDisk::default());
     let metadata = Path::new("/data/t-0/partition.metadata");
     sim::run_on(1, disk.clone(), |host| async move {
@@ -132,7 +133,7 @@ fn a_log_that_cannot_be_opened_keeps_its_log_start_and_the_stop_from_being_clean
     });
     assert!(disk.exists(Path::new(MARKER)).unwrap());
     let right = disk.read_file(metadata, 999).unwrap();
-    // A file that cannot be read at all; one with nonsense in it would be written anew.
+    // Make the file unreadable. If it only had invalid contents, the broker would rewrite it.
     disk.remove_file(metadata).unwrap();
     disk.create_dir_all(metadata).unwrap();
     sim::run_on(2, disk.clone(), |host| async move {
@@ -155,7 +156,7 @@ fn a_log_that_cannot_be_opened_keeps_its_log_start_and_the_stop_from_being_clean
 }
 
 #[test]
-fn a_failed_flush_keeps_the_stop_from_being_clean() {
+fn failed_flush_prevents_a_clean_shutdown() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
@@ -164,7 +165,7 @@ fn a_failed_flush_keeps_the_stop_from_being_clean() {
         assert_eq!(produce(&mut client, "a").await, 0);
         faulty.inject(Fault::Sync(std::io::ErrorKind::Other));
         assert_eq!(produce(&mut client, "b").await, 56, "KAFKA_STORAGE_ERROR");
-        // The directory is offline: no flush is tried again, however well it would go.
+        // The directory is offline, so the flush is not retried even though it would succeed.
         assert_eq!(produce(&mut client, "c").await, 56, "KAFKA_STORAGE_ERROR");
         drop(client);
         assert!(!running.stop().await);
@@ -173,7 +174,7 @@ fn a_failed_flush_keeps_the_stop_from_being_clean() {
 }
 
 #[test]
-fn a_panic_with_the_log_closes_the_partition_and_nobody_waits_for_it() {
+fn panic_while_holding_the_log_closes_the_partition_and_requests_do_not_hang() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let (running, mut client) = started(&host).await;
@@ -182,9 +183,10 @@ fn a_panic_with_the_log_closes_the_partition_and_nobody_waits_for_it() {
             let topics = running.broker().topics.load();
             topics.by_name("t").unwrap().partition(PartitionIndex(0)).unwrap()
         };
-        let (culprit, culprits_host) = (partition.clone(), host.clone());
+        let culprit = partition.clone();
+        let culprits_host = host.clone();
         host.spawn("panics", async move {
-            culprit.with_log(&culprits_host, |_| panic!("as this test wants it")).await;
+            culprit.with_log(&culprits_host, |_| panic!("intentional panic for this test")).await;
         });
         host.sleep_until(MonoMs(host.mono().0 + 10)).await;
         assert_eq!(produce(&mut client, "a").await, 6, "NOT_LEADER_OR_FOLLOWER");
@@ -199,7 +201,10 @@ async fn delete_records_of_closed(client: &mut Client) {
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 0, ..Default::default() }];
     let topics = vec![DeleteRecordsTopic { name: "t".into(), partitions, ..Default::default() }];
     let response = client.call(&DeleteRecordsRequest { topics, ..Default::default() }, 1).await;
-    assert_ne!(response.topics[0].partitions[0].error_code, 0, "answered");
+    assert_ne!(
+        response.topics[0].partitions[0].error_code, 0,
+        "DeleteRecords should fail on a closed partition"
+    );
 }
 
 #[test]
@@ -213,19 +218,19 @@ fn a_topic_that_is_offline_can_be_deleted_with_its_files() {
     sim::run_on(2, disk.clone(), |host| async move {
         let (_running, mut client) = started(&host).await;
         delete_topic(&mut client).await;
-        assert!(!names(&disk).contains(&"t-0".to_owned()), "the name is free at once");
+        assert!(!names(&disk).contains(&"t-0".to_owned()), "the directory should be renamed immediately");
         let has_files = || names(&disk).iter().any(|name| name.starts_with("t-0"));
         host.sleep_until(MonoMs(host.mono().0 + 59_000)).await;
-        assert!(has_files(), "who deleted the wrong topic can take them");
+        assert!(has_files(), "the files should remain for a while, in case the wrong topic was deleted");
         host.sleep_until(MonoMs(host.mono().0 + 2_000)).await;
-        assert!(!has_files(), "log.segment.delete.delay.ms has passed");
+        assert!(!has_files(), "the files should be deleted after log.segment.delete.delay.ms");
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, "x").await, 0);
     });
 }
 
 #[test]
-fn partitions_without_metadata_do_not_become_a_new_cluster() {
+fn broker_does_not_start_a_new_cluster_over_partitions_without_metadata() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let (_running, mut client) = started(&host).await;
@@ -236,11 +241,11 @@ fn partitions_without_metadata_do_not_become_a_new_cluster() {
         let refused = try_start(&host).await.err();
         assert!(matches!(refused, Some(StartError::LogDirs(LogDirsError::NoMetadata { .. }))), "{refused:?}");
     });
-    assert!(names(&disk).contains(&"t-0".to_owned()), "nothing was touched");
+    assert!(names(&disk).contains(&"t-0".to_owned()), "the partition directory should be untouched");
 }
 
 #[test]
-fn a_first_start_that_was_killed_is_tried_again() {
+fn start_succeeds_after_the_first_start_was_killed() {
     let disk = Arc::new(MemoryDisk::default());
     disk.create_dir_all(Path::new("/data")).unwrap();
     disk.write_file_atomically(Path::new("/data/meta.properties"), b"half").unwrap();

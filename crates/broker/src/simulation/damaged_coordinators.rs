@@ -1,5 +1,7 @@
-//! Bytes that changed in the partitions of coordinators: one flipped bit costs nothing, nor does what was said anew since;
-//! what is really lost is for the operator to let go.
+//! Tests corruption in the coordinators' partitions.
+//!
+//! A single flipped bit causes no data loss, and neither does damage to a record that a later one has
+//! superseded. If state is really lost, the operator must decide to load the partition without it.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -10,7 +12,7 @@ use super::transactions::read_committed;
 use super::*;
 
 const LOADING: i16 = 14;
-/// Longer than a load takes, and than the pause after one that failed.
+/// Longer than loading a partition takes, and longer than the backoff after a failed load.
 const LOAD_MS: u64 = 2_000;
 const SKIP_CORRUPT: &str = "klamm.coordinator.load.skip.corrupt";
 
@@ -22,7 +24,7 @@ fn log_of(topic: &str) -> PathBuf {
     Path::new("/data").join(format!("{topic}-0/00000000000000000000.log"))
 }
 
-/// Where each batch of the log lies.
+/// Returns the byte range of each batch in the log.
 fn batches(disk: &MemoryDisk, log: &Path) -> Vec<Range<usize>> {
     let mut ranges = Vec::new();
     disk.tamper(log, |bytes| {
@@ -33,15 +35,16 @@ fn batches(disk: &MemoryDisk, log: &Path) -> Vec<Range<usize>> {
             })
             .collect();
     })
-    .expect("it is there");
+    .expect("the log should exist");
     ranges
 }
 
-/// Commits 5 and then 7 for group `g`, between them 3 for `other`, a batch each.
+/// Returns a disk with three offset commits in separate batches: 5 for group `g`, 3 for `other`, and 7 for
+/// `g`.
 fn with_offsets() -> Arc<MemoryDisk> {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
-        let running = start_with(&host, &one_partition_each()).await.expect("starts");
+        let running = start_with(&host, &one_partition_each()).await.expect("the broker should start");
         let mut client = Client::connect(&host, &running);
         prepare(&host, &mut client).await;
         for (group, offset) in [("g", 5), ("other", 3), ("g", 7)] {
@@ -53,15 +56,15 @@ fn with_offsets() -> Arc<MemoryDisk> {
     disk
 }
 
-/// A broker whose coordinators have loaded, if they can.
+/// Starts a broker and gives its coordinators time to load.
 async fn loaded(host: &SimHost, configs: &[String]) -> (Running<SimHost>, Client) {
-    let running = start_with(host, configs).await.expect("starts");
+    let running = start_with(host, configs).await.expect("the broker should start");
     host.sleep_until(host.mono().plus_ms(LOAD_MS)).await;
     let client = Client::connect(host, &running);
     (running, client)
 }
 
-/// The committed offset, or the error.
+/// Returns the group's committed offset, or the error code.
 async fn position(client: &mut Client, group: &str) -> Result<i64, i16> {
     let answer = client.call(&offset_request(group, false), 8).await.groups.remove(0);
     if answer.error_code == 0 {
@@ -71,37 +74,41 @@ async fn position(client: &mut Client, group: &str) -> Result<i64, i16> {
     }
 }
 
-/// Overwrites a part of a batch's records.
+/// Overwrites the first occurrence of `pattern` in a batch's records.
 fn spoil(disk: &MemoryDisk, log: &Path, batch: &Range<usize>, what: &[u8]) {
     disk.tamper(log, |bytes| {
         let records = batch.start + BATCH_HEADER_BYTES;
         let place = bytes[records..batch.end].windows(what.len()).position(|window| window == what);
-        let at = records + place.expect("it is in the batch");
+        let at = records + place.expect("the pattern should be in the batch");
         bytes[at..at + what.len()].fill(0xa5);
     })
-    .expect("it is there");
+    .expect("the log should exist");
 }
 
 #[test]
-fn a_flipped_bit_costs_no_offset() {
-    let (disk, log) = (with_offsets(), log_of("__consumer_offsets"));
+fn flipped_bit_loses_no_committed_offset() {
+    let disk = with_offsets();
+    let log = log_of("__consumer_offsets");
     let batches = batches(&disk, &log);
     assert_eq!(batches.len(), 3);
-    // Of the last word on each group; a step that meets every bit of a byte.
+    // Flip bits in the latest commit of each group. A step of 61 reaches every bit position within a byte.
     for bit in (batches[1].start * 8..batches[2].end * 8).step_by(61) {
         let disk = Arc::new(disk.fork());
-        disk.tamper(&log, |bytes| bytes[bit / 8] ^= 1 << (bit % 8)).expect("it is there");
+        disk.tamper(&log, |bytes| bytes[bit / 8] ^= 1 << (bit % 8)).expect("the log should exist");
         let (found, _) = sim::run_on(2, disk, |host| async move {
             let (_running, mut client) = loaded(&host, &one_partition_each()).await;
-            (position(&mut client, "g").await, position(&mut client, "other").await)
+            let g_offset = position(&mut client, "g").await;
+            let other_offset = position(&mut client, "other").await;
+            (g_offset, other_offset)
         });
         assert_eq!(found, (Ok(7), Ok(3)), "bit {bit}");
     }
 }
 
 #[test]
-fn damage_matters_where_nobody_has_said_the_same_since_and_an_operator_may_let_it_go() {
-    let (disk, log) = (with_offsets(), log_of("__consumer_offsets"));
+fn corruption_blocks_loading_only_if_not_superseded_and_the_operator_can_skip_it() {
+    let disk = with_offsets();
+    let log = log_of("__consumer_offsets");
     let batches = batches(&disk, &log);
     spoil(&disk, &log, &batches[0], b"why");
     let replaced = Arc::new(disk.fork());
@@ -126,18 +133,19 @@ fn damage_matters_where_nobody_has_said_the_same_since_and_an_operator_may_let_i
         assert_eq!(client.call(&request, 1).await.responses[0].error_code, 0);
         host.sleep_until(host.mono().plus_ms(LOAD_MS)).await;
         assert_eq!(position(&mut client, "g").await, Ok(7));
-        assert_eq!(position(&mut client, "other").await, Ok(-1), "it is lost");
+        assert_eq!(position(&mut client, "other").await, Ok(-1), "the corrupt commit should be lost");
         assert_eq!(commit(&mut client, "other", 4).await, 0);
     });
 }
 
-/// The last word on an id was that its transaction is complete. Without it the word before counts, and a coordinator that
-/// believed that would end the next transaction or give an epoch out twice.
+/// The corrupt record is the latest one for its transactional id, and marks the transaction as complete. A
+/// coordinator that fell back to the previous record would end the next transaction or assign an epoch twice.
 #[test]
-fn who_goes_on_without_a_transactional_id_knows_nothing_of_it() {
-    let (disk, log) = (Arc::new(MemoryDisk::default()), log_of("__transaction_state"));
+fn skipping_a_corrupt_record_forgets_its_transactional_id() {
+    let disk = Arc::new(MemoryDisk::default());
+    let log = log_of("__transaction_state");
     let (ids, _) = sim::run_on(1, disk.clone(), |host| async move {
-        let running = start_with(&host, &one_partition_each()).await.expect("starts");
+        let running = start_with(&host, &one_partition_each()).await.expect("the broker should start");
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         let mut ids = Vec::new();
@@ -152,7 +160,7 @@ fn who_goes_on_without_a_transactional_id_knows_nothing_of_it() {
         assert!(running.stop().await);
         ids
     });
-    let last = batches(&disk, &log).pop().expect("there are some");
+    let last = batches(&disk, &log).pop().expect("the log should have batches");
     spoil(&disk, &log, &last, &ids[1].to_be_bytes());
     sim::run_on(2, disk, |host| async move {
         let mut configs = one_partition_each();
@@ -169,7 +177,10 @@ fn who_goes_on_without_a_transactional_id_knows_nothing_of_it() {
         };
         assert_eq!(init("kept").await, (0, ids[0]));
         let (error, producer_id) = init("lost").await;
-        assert!(error == 0 && !ids.contains(&producer_id), "{error}, {producer_id}, which nobody had");
+        assert!(
+            error == 0 && !ids.contains(&producer_id),
+            "expected a new producer id, but got error {error} and producer id {producer_id}"
+        );
         assert_eq!(read_committed(&mut client, "t", 0).await.0, ["kept", "lost"]);
     });
 }

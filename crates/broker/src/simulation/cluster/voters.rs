@@ -1,4 +1,4 @@
-//! How a quorum is founded, grows and is mended, and who is kept out of it.
+//! Tests how a controller quorum is bootstrapped, extended and repaired, and which nodes are refused.
 
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::alter_partition_reassignments::{
@@ -11,11 +11,11 @@ use super::client::{TOPIC, creation};
 use super::{Cluster, DYNAMIC, NODES, STATIC, run};
 
 fn waits_for(cluster: &mut Cluster, node: i32) -> String {
-    cluster.machine(node).process.as_ref().expect("it runs").progress.text()
+    cluster.machine(node).process.as_ref().expect("the node should be running").progress.text()
 }
 
 #[test]
-fn q26_the_first_one_named_founds_once_and_never_again_with_an_empty_disk() {
+fn first_listed_controller_bootstraps_once_and_not_again_after_losing_its_disk() {
     run(1, &[DYNAMIC], async |cluster| {
         cluster.start(1);
         cluster.pass(100_000).await;
@@ -39,7 +39,7 @@ fn q26_the_first_one_named_founds_once_and_never_again_with_an_empty_disk() {
 }
 
 #[test]
-fn q28_c7_a_single_node_grows_into_three_and_is_not_needed_then() {
+fn single_node_grows_to_three_and_can_then_be_lost() {
     run(2, &[], async |cluster| {
         let topic = cluster.begin(&[1]).await;
         assert_eq!(cluster.send(1, topic, "early").await, Some(ErrorCode::None));
@@ -47,7 +47,7 @@ fn q28_c7_a_single_node_grows_into_three_and_is_not_needed_then() {
         assert_eq!(cluster.last_words(1).await, "stopped cleanly: true");
         cluster.settings.push(DYNAMIC.to_owned());
         cluster.start_all();
-        cluster.until("three vote", async |cluster| cluster.has_voters(&NODES).await).await;
+        cluster.until("all three nodes are voters", async |cluster| cluster.has_voters(&NODES).await).await;
         cluster.pass(1_000).await;
         let partitions = vec![ReassignablePartition { partition_index: 0, replicas: Some(NODES.to_vec()) }];
         let topics = vec![ReassignableTopic { name: TOPIC.into(), partitions }];
@@ -59,7 +59,7 @@ fn q28_c7_a_single_node_grows_into_three_and_is_not_needed_then() {
 }
 
 #[test]
-fn q29_q31_a_static_quorum_is_upgraded_and_its_leader_replaced() {
+fn static_quorum_is_upgraded_and_its_leader_replaced() {
     run(3, &[STATIC], async |cluster| {
         cluster.begin(&NODES).await;
         let upgrade =
@@ -67,32 +67,37 @@ fn q29_q31_a_static_quorum_is_upgraded_and_its_leader_replaced() {
         let answer = cluster
             .ask(1, &UpdateFeaturesRequest { feature_updates: vec![upgrade], ..Default::default() })
             .await;
-        assert_eq!(answer.expect("answered").error_code, 0);
+        assert_eq!(answer.expect("UpdateFeatures should get a response").error_code, 0);
         cluster.settings = vec![format!("{DYNAMIC},n4:9093")];
         cluster.start(4);
-        cluster.until("four vote", async |cluster| cluster.has_voters(&[1, 2, 3, 4]).await).await;
-        let quorum = cluster.quorum(1).await.expect("there");
+        cluster
+            .until("all four nodes are voters", async |cluster| cluster.has_voters(&[1, 2, 3, 4]).await)
+            .await;
+        let quorum = cluster.quorum(1).await.expect("the quorum should be described");
         let voter_id = quorum.leader_id;
         let voter_directory_id = quorum.current_voters[voter_id as usize - 1].replica_directory_id;
         let answer =
             cluster.ask(1, &RemoveRaftVoterRequest { cluster_id: None, voter_id, voter_directory_id }).await;
-        assert_eq!(answer.expect("answered").error_code, 0);
+        assert_eq!(answer.expect("RemoveRaftVoter should get a response").error_code, 0);
         let left: Vec<i32> = (1..=4).filter(|node| *node != voter_id).collect();
         cluster.kill(left[0]);
         cluster.start(left[0]);
         cluster.pass(20_000).await;
         assert!(cluster.has_voters(&left).await);
-        let created = cluster.ask(voter_id, &creation("later", &left)).await.expect("its broker goes on");
+        let created = cluster
+            .ask(voter_id, &creation("later", &left))
+            .await
+            .expect("the removed voter's broker should keep serving");
         assert_eq!(created.topics[0].error_code, 0);
     });
 }
 
 #[test]
-fn who_would_harm_the_quorum_does_not_start() {
+fn node_that_would_endanger_the_quorum_does_not_start() {
     for layout in [STATIC, DYNAMIC] {
         run(4, &[layout], async |cluster| {
             cluster.begin(&NODES).await;
-            let epoch = cluster.quorum(1).await.expect("there").leader_epoch;
+            let epoch = cluster.quorum(1).await.expect("the quorum should be described").leader_epoch;
             let mut refused = async |more: &[&str], expected: &str| {
                 cluster.start_with(4, more);
                 let said = cluster.last_words(4).await;
@@ -111,13 +116,13 @@ fn who_would_harm_the_quorum_does_not_start() {
                     "n1:9093 has the voters {1, 2, 3}, and controller.quorum.voters names {1, 4} here";
                 refused(&["controller.quorum.voters=1@n1:9093,4@n4:9093"], expected).await;
             }
-            assert_eq!(cluster.quorum(1).await.expect("there").leader_epoch, epoch);
+            assert_eq!(cluster.quorum(1).await.expect("the quorum should be described").leader_epoch, epoch);
         });
     }
 }
 
 #[test]
-fn a_static_voter_keeps_to_the_voters_that_it_has_known() {
+fn static_voter_rejects_a_changed_voter_set() {
     run(5, &[STATIC], async |cluster| {
         cluster.begin(&NODES).await;
         cluster.kill(3);
@@ -127,27 +132,32 @@ fn a_static_voter_keeps_to_the_voters_that_it_has_known() {
 }
 
 #[test]
-fn b2_b3_a_question_goes_on_to_the_next_controller_when_one_stands_still() {
+fn request_is_retried_on_the_next_controller_when_one_is_paused() {
     run(6, &[STATIC], async |cluster| {
         cluster.begin(&NODES).await;
-        let leader = cluster.quorum(1).await.expect("there").leader_id;
+        let leader = cluster.quorum(1).await.expect("the quorum should be described").leader_id;
         cluster.set_suspended(leader, true);
         let other = 1 + leader % 3;
-        let created =
-            cluster.ask(other, &creation("later", &[other])).await.expect("within a client's patience");
+        let created = cluster
+            .ask(other, &creation("later", &[other]))
+            .await
+            .expect("the response should arrive before the client times out");
         assert_eq!(created.topics[0].error_code, 0);
     });
 }
 
 #[test]
-fn a_leader_whose_disk_is_full_leaves_deciding_to_another() {
+fn quorum_leader_with_a_full_disk_gives_up_leadership() {
     run(7, &[STATIC], async |cluster| {
         cluster.begin(&NODES).await;
-        let leader = cluster.quorum(1).await.expect("there").leader_id;
+        let leader = cluster.quorum(1).await.expect("the quorum should be described").leader_id;
         let disk = cluster.machine(leader).disk.clone();
         disk.set_capacity_bytes(Some(disk.used_bytes()));
         let other = 1 + leader % 3;
-        let created = cluster.ask(other, &creation("later", &[other])).await.expect("answered");
+        let created = cluster
+            .ask(other, &creation("later", &[other]))
+            .await
+            .expect("CreateTopics should get a response");
         assert_eq!(created.topics[0].error_code, 0);
         cluster.calm().await;
     });

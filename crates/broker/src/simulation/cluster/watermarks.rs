@@ -1,4 +1,5 @@
-//! What counts as committed, and what is answered, while a leader has too few followers or has been replaced.
+//! Tests which records count as committed, and how requests are handled, while a leader has too few followers
+//! or has been replaced.
 
 use std::path::Path;
 
@@ -18,7 +19,8 @@ const DONE: Option<ErrorCode> = Some(ErrorCode::None);
 const TWO_DIRECTORIES: [&str; 2] = ["log.dirs=/a,/b", "metadata.log.dir=/metadata"];
 
 impl Cluster {
-    /// Two brokers under a separate controller. Node 1 leads the topic, which has one committed record.
+    /// Starts two brokers and a dedicated controller. Node 1 leads the test topic, which has one committed
+    /// record.
     async fn begin_pair(&mut self) -> Uuid {
         self.use_dedicated_controller();
         self.nodes.retain(|node| *node != 3);
@@ -30,12 +32,13 @@ impl Cluster {
 
     async fn send_with_acks_1(&mut self, node: i32, topic_id: Uuid, value: &str) {
         let mut request = produce_request(TOPIC, 0, batch(&[value]));
-        (request.acks, request.topic_data[0].topic_id) = (1, topic_id);
+        request.acks = 1;
+        request.topic_data[0].topic_id = topic_id;
         assert_eq!(self.ask(node, &request).await.unwrap().responses[0].partition_responses[0].error_code, 0);
     }
 
     async fn wait_for_isr(&mut self, leader: i32, size: usize) {
-        self.until("has the ISR", async |cluster| {
+        self.until("the partition has the expected leader and ISR size", async |cluster| {
             cluster
                 .look(leader)
                 .await
@@ -59,7 +62,8 @@ impl Cluster {
         });
         self.ask(1, &request).await.unwrap();
         let moved = Path::new(target).join("t-0");
-        self.until("has moved", async |cluster| cluster.machine(1).disk.exists(&moved).unwrap()).await;
+        self.until("the log has moved", async |cluster| cluster.machine(1).disk.exists(&moved).unwrap())
+            .await;
         self.pass(1_000).await;
     }
 
@@ -92,7 +96,7 @@ fn the_high_watermark_moves_with_the_log_to_another_directory() {
 }
 
 #[test]
-fn a_move_is_reported_until_the_controller_has_heard_of_it() {
+fn directory_move_is_reported_until_the_controller_has_recorded_it() {
     run(1, &TWO_DIRECTORIES, async |cluster| {
         let topic = cluster.begin_pair().await;
         let recorded = |cluster: &mut Cluster| {
@@ -105,12 +109,14 @@ fn a_move_is_reported_until_the_controller_has_heard_of_it() {
         cluster.move_to_the_other_directory().await;
         cluster.pass(120_000).await;
         cluster.start(CONTROLLER);
-        cluster.until("knows the new directory", async |cluster| recorded(cluster) != before).await;
+        cluster
+            .until("the metadata has the new directory", async |cluster| recorded(cluster) != before)
+            .await;
     });
 }
 
 #[test]
-fn a_log_that_was_moved_by_hand_out_of_a_removed_directory_still_leads() {
+fn log_moved_by_hand_out_of_a_removed_directory_can_still_be_the_leader() {
     run(1, &TWO_DIRECTORIES, async |cluster| {
         cluster.begin_pair().await;
         cluster.pass(5_000).await;
@@ -119,7 +125,8 @@ fn a_log_that_was_moved_by_hand_out_of_a_removed_directory_still_leads() {
             cluster.last_words(node).await;
             let machine = cluster.machine(node);
             let is_in_a = machine.disk.exists(Path::new("/a/t-0")).unwrap();
-            let [from, to] = if is_in_a { ["/a", "/b"] } else { ["/b", "/a"] }.map(Path::new);
+            let from = Path::new(if is_in_a { "/a" } else { "/b" });
+            let to = Path::new(if is_in_a { "/b" } else { "/a" });
             machine.disk.rename(&from.join("t-0"), &to.join("t-0")).unwrap();
             machine.settings.push(format!("log.dirs={}", to.display()));
         }
@@ -136,12 +143,17 @@ fn list_offsets_returns_the_high_watermark_under_min_isr() {
         let request = message!(list_offsets::ListOffsetsRequest {
             replica_id = -1, topics [name = TOPIC.into(), partitions [timestamp = -1]]
         });
-        assert_eq!(cluster.ask(1, &request).await.expect("answered").topics[0].partitions[0].offset, 1);
+        assert_eq!(
+            cluster.ask(1, &request).await.expect("ListOffsets should get a response").topics[0].partitions
+                [0]
+            .offset,
+            1
+        );
     });
 }
 
 #[test]
-fn an_offset_commit_that_cannot_be_replicated_times_out_and_is_then_refused() {
+fn offset_commit_that_cannot_be_replicated_times_out_and_later_ones_are_rejected() {
     run(1, &["offsets.commit.timeout.ms=1000"], async |cluster| {
         let topic_id = cluster.begin_pair().await;
         cluster.ask(1, &creation("__consumer_offsets", &[1, 2])).await.unwrap();
@@ -152,13 +164,13 @@ fn an_offset_commit_that_cannot_be_replicated_times_out_and_is_then_refused() {
         let commit = async |cluster: &mut Cluster| {
             Some(ErrorCode::of(cluster.ask(1, &request).await?.topics[0].partitions[0].error_code))
         };
-        cluster.until("commits", async |cluster| commit(cluster).await == DONE).await;
+        cluster.until("an offset commit succeeds", async |cluster| commit(cluster).await == DONE).await;
         cluster.set_suspended(2, true);
         assert_eq!(commit(cluster).await, Some(ErrorCode::CoordinatorNotAvailable));
         cluster.wait_for_isr(1, 1).await;
         assert_eq!(commit(cluster).await, Some(ErrorCode::CoordinatorNotAvailable));
         cluster.set_suspended(2, false);
-        cluster.until("commits again", async |cluster| commit(cluster).await == DONE).await;
+        cluster.until("an offset commit succeeds again", async |cluster| commit(cluster).await == DONE).await;
     });
 }
 
@@ -171,10 +183,16 @@ fn stable_offsets_come_only_from_a_coordinator_that_still_leads() {
         let fetch_offsets = async |cluster: &mut Cluster| {
             Some(ErrorCode::of(cluster.ask(1, &request).await?.groups[0].error_code))
         };
-        cluster.until("is loaded", async |cluster| fetch_offsets(cluster).await == DONE).await;
+        cluster
+            .until("the coordinator has loaded", async |cluster| fetch_offsets(cluster).await == DONE)
+            .await;
         cluster.kill(CONTROLLER);
         cluster.pass(20_000).await;
-        assert_eq!(fetch_offsets(cluster).await, DONE, "the follower confirms it");
+        assert_eq!(
+            fetch_offsets(cluster).await,
+            DONE,
+            "the follower should confirm that node 1 is still the leader"
+        );
         cluster.separate(1, 2);
         assert_eq!(fetch_offsets(cluster).await, Some(ErrorCode::NotCoordinator));
     });
@@ -201,7 +219,7 @@ fn a_coordinator_whose_disk_is_too_full_to_learn_of_its_successor_returns_no_sta
 }
 
 #[test]
-fn a_transaction_coordinator_that_is_cut_off_confirms_nothing_from_memory() {
+fn isolated_transaction_coordinator_does_not_confirm_requests_from_memory() {
     run(1, &[], async |cluster| {
         cluster.begin_pair().await;
         cluster.ask(1, &creation("__transaction_state", &[1, 2])).await.unwrap();
@@ -230,7 +248,7 @@ fn a_transaction_coordinator_that_is_cut_off_confirms_nothing_from_memory() {
 }
 
 #[test]
-fn a_producer_is_answered_when_a_reassignment_removes_the_follower_that_it_waits_for() {
+fn pending_produce_completes_when_a_reassignment_removes_the_follower_it_waits_for() {
     run(1, &[], async |cluster| {
         let topic = cluster.begin_pair().await;
         cluster.set_suspended(2, true);
@@ -247,7 +265,7 @@ fn a_producer_is_answered_when_a_reassignment_removes_the_follower_that_it_waits
 }
 
 #[test]
-fn a_leader_that_is_replaced_does_not_take_its_tail_for_committed() {
+fn replaced_leader_does_not_treat_its_tail_as_committed() {
     run(1, &[], async |cluster| {
         let topic = cluster.begin_pair().await;
         cluster.strand_a_record(topic).await;
@@ -284,13 +302,13 @@ fn the_recovery_point_is_lowered_on_disk_before_a_log_is_truncated() {
         drop(disk.take_journal());
         cluster.start(1);
         let is_truncation = |operation: &DiskOperation| matches!(operation, DiskOperation::SetLen(path, _) if path.ends_with("t-0/00000000000000000000.log"));
-        cluster.until("truncates", async |_| disk.take_journal().iter().any(is_truncation)).await;
+        cluster.until("the log is truncated", async |_| disk.take_journal().iter().any(is_truncation)).await;
         assert_eq!(checkpoint(), "0\n1\nt 0 1\n");
     });
 }
 
 #[test]
-fn an_unclean_election_takes_back_a_deletion_that_the_new_leader_never_saw() {
+fn unclean_election_undoes_a_deletion_that_the_new_leader_never_saw() {
     run(1, &[], async |cluster| {
         let topic = cluster.begin_pair().await;
         cluster.ask(1, &setting(OF_TOPIC, TOPIC, "min.insync.replicas", "1")).await;
