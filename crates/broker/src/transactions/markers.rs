@@ -1,8 +1,8 @@
-//! One transaction marker into one partition (KIP-98, KIP-1228).
+//! Writes one transaction marker to one partition (KIP-98, KIP-1228).
 //!
-//! Answers once the marker is committed, as everything that a coordinator writes. A partition of
-//! `__consumer_offsets` takes it from its group coordinator, whose offsets the transaction may hold. What it
-//! deliberately does not do: try again.
+//! Like every coordinator write, the call completes only when the marker is committed. A marker for
+//! `__consumer_offsets` goes through that partition's group coordinator, because the transaction may contain
+//! offset commits. This module does not retry.
 
 use klamm_log::{AppendError, AppendOrigin, trusted_batch};
 use klamm_protocol::error_code::ErrorCode;
@@ -15,31 +15,31 @@ use klamm_host::Host;
 use klamm_storage::partition::registry::Missing;
 use klamm_storage::partition::{AppendFailure, Ticket};
 
-/// The end of a transaction, as one partition hears of it.
+/// A commit or abort marker, which ends a transaction in one partition.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Marker {
     pub(crate) producer_id: ProducerId,
     pub(crate) producer_epoch: ProducerEpoch,
     pub(crate) coordinator_epoch: LeaderEpoch,
     pub(crate) is_commit: bool,
-    /// The feature level of the transaction.
+    /// The `transaction.version` feature level of the transaction.
     pub(crate) transaction_version: i16,
 }
 
-/// Why a partition has no marker.
+/// Why a marker could not be written to a partition.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MarkerError {
-    #[error("there is no such partition")]
+    #[error("the partition does not exist")]
     UnknownPartition,
-    /// It never will.
-    #[error("the marker was refused: {0}")]
+    /// A permanent failure: the partition will never accept this marker.
+    #[error("the marker was rejected: {0}")]
     Refused(ErrorCode),
-    /// It may later.
-    #[error("the partition cannot be written now: {0}")]
+    /// A temporary failure: a retry may succeed.
+    #[error("the partition is temporarily unavailable for writes: {0}")]
     Unavailable(ErrorCode),
 }
 
-/// Writes `marker`, and waits until it is committed.
+/// Writes `marker` and waits until it is committed.
 pub(crate) async fn write_marker<H: Host>(
     broker: &Broker<H>,
     topic: &str,
@@ -61,16 +61,16 @@ pub(crate) async fn write_marker<H: Host>(
         marker.producer_epoch,
         broker.host.wall().0,
     );
-    let batch = trusted_batch(batch.build()).expect("a batch that was just built");
+    let batch = trusted_batch(batch.build()).expect("a newly built batch is valid");
     let transaction_version = marker.transaction_version;
     let result = if topic == OFFSETS_TOPIC {
         let shard = broker.coordinators.groups.of_partition(index);
-        // What a transaction coordinator takes for "not ready yet".
+        // A transaction coordinator treats `NOT_LEADER_OR_FOLLOWER` as temporary and retries.
         let not_ready = |_: Unavailable| MarkerError::Unavailable(ErrorCode::NotLeaderOrFollower);
         let shard = shard.ok_or(Unavailable::Lost).map_err(not_ready)?;
         shard.end_transaction(batch, transaction_version, marker.is_commit).await.map_err(not_ready)?
     } else if known.is_internal {
-        // A coordinator's memory, in which no transaction has a part.
+        // The other internal topics hold coordinator state and never take part in transactions.
         return Err(MarkerError::Refused(ErrorCode::InvalidTopicException));
     } else {
         let origin = AppendOrigin::Marker { transaction_version };

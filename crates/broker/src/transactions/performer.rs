@@ -1,13 +1,15 @@
-//! Does what the transaction coordinator wants done: markers into every partition of an ended
-//! transaction, producer ids for those that have run out of epochs.
+//! Carries out the transaction coordinator's effects. It writes markers to every partition of an ended
+//! transaction, and allocates new IDs for producers that have exhausted their epochs.
 //!
-//! A partition that is offline, or whose coordinator loads, is tried again until it takes the marker; one
-//! that is deleted needs none. What it deliberately does not do: remember anything over a restart, since
-//! a loaded coordinator asks again.
+//! If a partition is offline or its coordinator is loading, the write is retried until it succeeds. A deleted
+//! partition needs no marker. Nothing here is kept across a restart, because a coordinator requests the
+//! markers again after it loads.
 //!
-//! **Invariants:** the coordinator hears of the markers only once all are committed; of one transactional
-//! id one task at a time writes, and only what the coordinator says when it begins: a marker that came
-//! late would end the next transaction (`coordinator/tests/transaction_simulation.rs`).
+//! **Invariants:**
+//! - The coordinator learns that the markers are written only when all of them are committed.
+//! - At most one task writes markers for a transactional ID at a time, and it writes only those that the
+//!   coordinator reports when the write begins. A late marker would end the next transaction (see
+//!   `coordinator/tests/transaction_simulation.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,17 +26,19 @@ use crate::broker::Broker;
 use crate::coordinator::Unavailable;
 use klamm_host::Host;
 
-/// Between two tries; the first pause where a disk takes nothing.
+/// The delay between two attempts, and the initial backoff after a storage error.
 const RETRY_MS: u64 = 100;
-/// Each try that no disk takes doubles the next pause up to here: a full disk stays full for a while.
+/// The maximum backoff. Each attempt that fails only with storage errors doubles the delay, because a full
+/// disk usually stays full for a while.
 const STORAGE_RETRY_MS_MAX: u64 = 3_200;
-/// How long tries fail between two lines in the log.
+/// The minimum interval between warnings about failing attempts.
 const COMPLAINT_MS: u64 = 60_000;
 
-/// The transactional ids whose markers are being written, and whether they were wanted again meanwhile.
+/// The transactional IDs whose markers are being written. The flag is set if the coordinator has requested
+/// markers for that ID again since the write began.
 type UnderWay = Arc<Mutex<BTreeMap<Arc<str>, bool>>>;
 
-/// Performs until the broker stops.
+/// Handles the coordinator's effects until the broker stops.
 pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
     let under_way = UnderWay::default();
     loop {
@@ -42,19 +46,20 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
             _ = stop.changed() => return,
             effect = broker.coordinators.transactions.effects().take() => effect,
         };
-        let (of_task, stopped) = (broker.clone(), stop.clone());
+        let task_broker = broker.clone();
+        let stopped = stop.clone();
         match effect {
             TransactionEffect::WriteMarkers(id) => {
                 if takes_place(&under_way, &id) {
                     let under_way = under_way.clone();
                     broker.host.spawn("markers", async move {
-                        end_transactions(&of_task, &id, &under_way, stopped).await;
+                        end_transactions(&task_broker, &id, &under_way, stopped).await;
                     });
                 }
             }
             TransactionEffect::FetchProducerId { transactional_id, producer } => {
                 broker.host.spawn("markers", async move {
-                    fetch_producer_id(&of_task, transactional_id, producer).await;
+                    fetch_producer_id(&task_broker, transactional_id, producer).await;
                 });
             }
         }
@@ -62,10 +67,11 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
 }
 
 fn locked(under_way: &UnderWay) -> MutexGuard<'_, BTreeMap<Arc<str>, bool>> {
-    under_way.lock().expect("nothing panics in here")
+    under_way.lock().expect("no code panics while holding this lock")
 }
 
-/// Whether a task may begin for `id`; else the one that writes goes round once more.
+/// Registers a writer for `id` and returns `true` if there was none. Otherwise flags the existing writer to
+/// run once more and returns `false`.
 fn takes_place(under_way: &UnderWay, id: &Arc<str>) -> bool {
     let mut under_way = locked(under_way);
     let is_first = !under_way.contains_key(id);
@@ -74,14 +80,14 @@ fn takes_place(under_way: &UnderWay, id: &Arc<str>) -> bool {
 }
 
 async fn fetch_producer_id<H: Host>(broker: &Broker<H>, transactional_id: Arc<str>, producer: Producer) {
-    // Whatever fails here is asked for again when timeouts are next looked at.
+    // If anything here fails, the coordinator repeats the effect at its next timeout check.
     if let Ok(fresh) = broker.producer_ids.next(&broker.controller).await {
         let question = questions::abort_timed_out(transactional_id.clone(), producer, fresh);
         let _ = broker.coordinators.transactions.ask(&transactional_id, question).await;
     }
 }
 
-/// The place of a task among those under way. Should the task panic, the next one may begin.
+/// Unregisters a writer task if it panics, so that another task can start for the same ID.
 struct Place<'a> {
     under_way: &'a UnderWay,
     id: &'a Arc<str>,
@@ -95,22 +101,24 @@ impl Drop for Place<'_> {
     }
 }
 
-/// Ends the transaction of `id` that is prepared, and the next one if that is wanted before it is done.
+/// Ends the prepared transaction of `id`. Also ends the next one, if the coordinator requests its markers
+/// before this task finishes.
 async fn end_transactions<H: Host>(
     broker: &Broker<H>,
     id: &Arc<str>,
     under_way: &UnderWay,
     stop: watch::Receiver<bool>,
 ) {
-    let _place = Place { under_way, id };
+    let _guard = Place { under_way, id };
     loop {
-        // Without markers it is complete; or its coordinator is gone, and asks again once it is back.
+        // If there are no markers, either the transaction is complete, or its coordinator is unloaded and
+        // will request them again after it loads.
         let mut next = current_markers(broker, id, &stop).await;
         while let Some(markers) = next.take() {
             match write_markers(broker, &markers, &stop).await {
                 MarkersOutcome::Written => tell_written(broker, &markers, &stop).await,
-                // The later coordinator's marker may never be committed. If this node coordinates in a still later epoch, it
-                // writes its own.
+                // The newer coordinator's marker may never be committed. If this node is the coordinator in
+                // an even newer epoch, it writes its own markers.
                 MarkersOutcome::Fenced => match current_markers(broker, id, &stop).await {
                     Some(later) if later.coordinator_epoch > markers.coordinator_epoch => next = Some(later),
                     Some(_) => tell_written(broker, &markers, &stop).await,
@@ -130,7 +138,8 @@ async fn end_transactions<H: Host>(
     }
 }
 
-/// The markers that the coordinator wants written for `id`, if it is on this node and wants any.
+/// Returns the markers to write for `id`, or `None` if none are pending or the coordinator is not on this
+/// node.
 async fn current_markers<H: Host>(
     broker: &Broker<H>,
     id: &Arc<str>,
@@ -138,23 +147,24 @@ async fn current_markers<H: Host>(
 ) -> Option<Markers> {
     loop {
         match broker.coordinators.transactions.of_key(id)?.answer(questions::markers(id.clone())).await {
-            // The coordinator stays loaded, so it will not ask again.
+            // The coordinator stays loaded, so it will not request the markers again. Retry here instead.
             Err(Unavailable::NotReplicated) if wait(broker, stop, RETRY_MS).await => {}
             answer => return answer.ok().flatten(),
         }
     }
 }
 
-/// How writing a transaction's markers ended.
+/// The result of writing a transaction's markers.
 enum MarkersOutcome {
     Written,
-    /// Some partition has a marker of a later coordinator instead.
+    /// At least one partition has a marker from a newer coordinator instead.
     Fenced,
     /// The broker is stopping.
     Stopped,
 }
 
-/// Tries until every partition has its marker.
+/// Writes `markers`, retrying until every partition has accepted or permanently rejected its marker, or the
+/// broker stops.
 async fn write_markers<H: Host>(
     broker: &Broker<H>,
     markers: &Markers,
@@ -175,7 +185,7 @@ async fn write_markers<H: Host>(
     let mut outcome = MarkersOutcome::Written;
     while !left.is_empty() {
         let (here, there) = by_place(broker, std::mem::take(&mut left));
-        // The appends of a chunk before the first wait: one flush covers them.
+        // All appends of a chunk start before the first wait, so that one flush covers them.
         let writes = here
             .iter()
             .cloned()
@@ -194,8 +204,8 @@ async fn write_markers<H: Host>(
             match result {
                 Ok(()) | Err(MarkerError::UnknownPartition) => {}
                 Err(MarkerError::Refused(error)) => {
-                    // Only a producer or a coordinator that came later is known better there.
-                    tracing::warn!(%transactional_id, %topic, %partition, %error, "a partition refuses a marker");
+                    // A partition rejects a marker only if it has seen a newer producer or coordinator epoch.
+                    tracing::warn!(%transactional_id, %topic, %partition, %error, "a partition rejected a transaction marker");
                     if error == ErrorCode::TransactionCoordinatorFenced {
                         outcome = MarkersOutcome::Fenced;
                     }
@@ -204,8 +214,9 @@ async fn write_markers<H: Host>(
                     if complains {
                         tracing::warn!(
                             %transactional_id, %topic, %partition, %error,
-                            "a transaction cannot end before this partition takes its marker: it is tried \
-                             again and again; free space, or look at the disk and its log directory"
+                            "cannot write a transaction marker to this partition, so the transaction \
+                             cannot end; retrying; free disk space, or check the disk and its log \
+                             directory"
                         );
                     }
                     is_storage_only &= error == ErrorCode::KafkaStorageError;
@@ -226,10 +237,12 @@ async fn write_markers<H: Host>(
 type Written = (Arc<str>, PartitionIndex);
 type WrittenBy = (NodeId, Arc<str>, PartitionIndex);
 
-/// Those that this node writes itself, and those that other brokers lead.
+/// Splits `partitions` into those that this node writes itself and those that other brokers lead.
 fn by_place<H: Host>(broker: &Broker<H>, partitions: Vec<Written>) -> (Vec<Written>, Vec<WrittenBy>) {
-    let (image, own) = (broker.image.load(), broker.config.node_id);
-    let (mut here, mut there) = (Vec::new(), Vec::new());
+    let image = broker.image.load();
+    let own = broker.config.node_id;
+    let mut here = Vec::new();
+    let mut there = Vec::new();
     for (topic, partition) in partitions {
         let known = image.topic_by_name(&topic).and_then(|known| known.partitions.get(&partition));
         match known.map(|known| known.leader).filter(|leader| leader.0 >= 0 && *leader != own) {
@@ -240,15 +253,17 @@ fn by_place<H: Host>(broker: &Broker<H>, partitions: Vec<Written>) -> (Vec<Writt
     (here, there)
 }
 
-/// Until the coordinator has heard it, or is gone.
+/// Reports to the coordinator that the markers are written. Retries until the report succeeds, the
+/// coordinator leaves this node, or the broker stops.
 async fn tell_written<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &watch::Receiver<bool>) {
     let Markers { transactional_id, prepared_at, .. } = markers;
     loop {
         let Some(shard) = broker.coordinators.transactions.of_key(transactional_id) else { return };
         match shard.answer(questions::markers_written(transactional_id.clone(), *prepared_at)).await {
             Ok(()) => return,
-            // It loads, or will; it may have heard, and its answer got lost: what it says it prepared
-            // where this was prepared is this.
+            // The coordinator is loading or is about to. It may have processed the report although its
+            // response was lost. Repeating the report is safe, because `prepared_at` identifies this
+            // transaction.
             Err(_) => {
                 if !wait(broker, stop, RETRY_MS).await {
                     return;
@@ -258,12 +273,13 @@ async fn tell_written<H: Host>(broker: &Broker<H>, markers: &Markers, stop: &wat
     }
 }
 
-/// The pause after one of `ms`, if there was one. What is not there yet may be there any moment; a disk takes its time.
+/// Returns the delay before the next attempt, given the previous delay `ms` (0 if there was none). Only
+/// storage errors back off, because other failures may clear at any moment.
 fn next_pause_ms(ms: u64, is_storage_only: bool) -> u64 {
     if is_storage_only { (2 * ms).clamp(RETRY_MS, STORAGE_RETRY_MS_MAX) } else { RETRY_MS }
 }
 
-/// False once the broker stops.
+/// Sleeps for `ms`. Returns `false` if the broker stops first.
 async fn wait<H: Host>(broker: &Broker<H>, stop: &watch::Receiver<bool>, ms: u64) -> bool {
     let mut stop = stop.clone();
     if *stop.borrow() {
@@ -280,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_disks_that_take_nothing_are_left_alone_for_longer() {
+    fn only_storage_errors_increase_the_retry_delay() {
         let pauses: Vec<_> =
             std::iter::successors(Some(next_pause_ms(0, true)), |ms| Some(next_pause_ms(*ms, true)))
                 .take(8)
