@@ -1,8 +1,10 @@
-//! The task of one share partition: loads it, writes what changes, ends its locks, and lets it go when nobody needs it.
+//! The task of one share partition. It loads the partition's state, writes changes, expires acquisition
+//! locks, and releases the partition when it is no longer needed.
 //!
-//! Requests only note what they want, so none that is given up leaves anything half done.
+//! Requests only record what needs to be done, so an abandoned request never leaves work half finished.
 //!
-//! **Invariants:** the start offset is written before the first delivery; reads and writes of the state follow one another.
+//! **Invariants:** the start offset is written before the first delivery, and reads and writes of the state
+//! never overlap.
 
 use std::sync::Arc;
 
@@ -16,14 +18,14 @@ use super::{dead_letters, lookup, persister};
 use crate::broker::Broker;
 use crate::broker::share_partitions::partition::LivePartition;
 
-/// How often it asks whether it is still led here and needed.
+/// How often the task checks whether the partition is still led by this broker and still needed.
 const LOOK_MS: u64 = 5_000;
-/// Behind a read or a write that has failed.
+/// The delay after a failed read or write.
 const PAUSE_MS: u64 = 100;
-const NO_STATE: &str = "a member fetches from a share partition that has no state: unless its group was deleted, stop the \
-    members and reset the group's offsets";
+const NO_STATE: &str = "a member is fetching from a share partition that has no state; unless its group was deleted, stop \
+     the members and reset the group's offsets";
 
-/// Starts the task of a share partition that is new.
+/// Starts the task for a new share partition.
 pub(super) fn start<H: Host>(broker: &Arc<Broker<H>>, live: &Arc<LivePartition>) {
     let keeper = Keeper {
         broker: broker.clone(),
@@ -45,27 +47,29 @@ pub(super) fn start<H: Host>(broker: &Arc<Broker<H>>, live: &Arc<LivePartition>)
 struct Keeper<H: Host> {
     broker: Arc<Broker<H>>,
     live: Arc<LivePartition>,
-    /// Where the log ended at the first fetch: what comes while the state is read is not skipped.
+    /// The high watermark at the time of the first fetch, so that records produced while the state is being
+    /// read are not skipped.
     latest: Offset,
 }
 
-/// What the coordinator has, as far as this side knows.
+/// The state that the share coordinator has stored, as far as this task knows.
 struct Stored {
     state_epoch: i32,
     start_offset: Offset,
-    /// A write that has failed may have happened all the same.
+    /// The highest start offset that may be stored, because a failed write may still have taken effect.
     start_offset_max: Offset,
 }
 
 impl<H: Host> Keeper<H> {
-    /// Returns when the share partition must be loaded anew.
+    /// Loads the state and writes its changes. Returns when the share partition must be reloaded.
     async fn keep_state(&self) {
         let mut stored = loop {
             let _doubters = self.live.take_doubters();
-            // Boxed: the task keeps no room for what it does once.
+            // Box this one-off future so that it does not enlarge the task.
             match Box::pin(self.load()).await {
                 Ok(stored) => break stored,
-                // Java's consumer would throw on it: fetches just find nothing meanwhile.
+                // Java's consumer would throw on this error, so fetches simply return no records until the
+                // load succeeds.
                 Err(ErrorCode::CoordinatorNotAvailable) => self.pause().await,
                 Err(error @ ErrorCode::GroupIdNotFound) => {
                     self.complain(&error, NO_STATE);
@@ -90,13 +94,14 @@ impl<H: Host> Keeper<H> {
             progress = Progress::at(self.first_start().await?);
             self.write(state_epoch, progress.clone()).await?;
         }
-        // The log has lost records that were delivered. Those that get their offsets must not pass for done.
+        // The log has lost records that were delivered. New records at those offsets must not be treated as
+        // complete.
         let log_end = live.log.view.limits().end.offset;
         if progress.batches.last().map_or(progress.start_offset, |last| last.offsets.end) > log_end {
             progress = Progress::at(progress.start_offset.min(log_end));
             tracing::warn!(
                 group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index, start = progress.start_offset.0,
-                "a share group is further than its partition's log, and begins anew"
+                "share group state is past the log end offset; resetting it"
             );
             self.operate(Operation::Initialize { state_epoch, start_offset: progress.start_offset }).await?;
         }
@@ -108,9 +113,10 @@ impl<H: Host> Keeper<H> {
         })
     }
 
-    /// By `share.auto.offset.reset` (D1).
+    /// Determines the initial start offset from `share.auto.offset.reset`.
     async fn first_start(&self) -> Result<Offset, ErrorCode> {
-        let (host, view) = (&self.broker.host, self.live.log.view.clone());
+        let host = &self.broker.host;
+        let view = self.live.log.view.clone();
         let reset = ShareConfig::of(&self.broker.image.load(), &self.live.key.group).offset_reset();
         let since = match reset {
             OffsetReset::Latest => return Ok(self.latest),
@@ -119,7 +125,7 @@ impl<H: Host> Keeper<H> {
         };
         let search = move || view.offset_for_timestamp(since, view.limits().high_watermark);
         let found = host.offload(Pool::ColdRead, search).await.map_err(|error| {
-            self.complain(&error, "cannot find where a share group begins");
+            self.complain(&error, "cannot determine the start offset of a share group");
             ErrorCode::KafkaStorageError
         })?;
         Ok(found.map_or(self.latest, |found| found.offset))
@@ -139,7 +145,8 @@ impl<H: Host> Keeper<H> {
                     broker.in_flight.metrics.note(&finished);
                     dead_letters::warn_if_switched_off(broker, live, &rules, &finished);
                 }
-                // Its successor may have read the state before this write.
+                // The partition has been closed, and its next owner may have read the state before this
+                // write.
                 None => result = Err(ErrorCode::NotLeaderOrFollower),
             },
             Err(ErrorCode::CoordinatorNotAvailable | ErrorCode::UnknownServerError) => {
@@ -148,7 +155,7 @@ impl<H: Host> Keeper<H> {
             Err(_) => live.end(None),
         }
         for asker in askers {
-            // Whoever asked may have gone.
+            // The waiter may have gone away.
             let _ = asker.send(result);
         }
         if result.is_err() {
@@ -157,7 +164,8 @@ impl<H: Host> Keeper<H> {
         }
     }
 
-    /// Ends the share partition if its state is another by now. One that has nothing to write would never be fenced.
+    /// Closes the share partition if the stored state has been changed by something else. Without this check,
+    /// a partition that has nothing to write would never be fenced.
     async fn settle_doubts(&self, stored: &Stored) {
         let doubters = self.live.take_doubters();
         if doubters.is_empty() {
@@ -181,7 +189,8 @@ impl<H: Host> Keeper<H> {
         let mut doubts_at = broker.host.mono().plus_ms(LOOK_MS);
         while live.is_current() {
             let now = broker.host.mono();
-            // A session may outlive its member, and only the group's own broker hears when the state is altered meanwhile.
+            // A session may outlive its member, and only the group's coordinator learns when the state is
+            // altered in the meantime.
             if now >= doubts_at
                 && broker.coordinators.groups.leader_of(&live.key.group) != Some(broker.config.node_id)
             {
@@ -206,17 +215,17 @@ impl<H: Host> Keeper<H> {
         self.operate(Operation::Write(state)).await.map(drop)
     }
 
-    /// With the errors that members are told (D8).
+    /// Executes an operation on the share coordinator, and maps its errors to those that members receive.
     async fn operate(&self, operation: Operation) -> Result<ShareState, ErrorCode> {
         persister::operate(&self.broker, &self.live.key, operation).await.map_err(|error| match error.code {
             ErrorCode::FencedLeaderEpoch | ErrorCode::FencedStateEpoch => ErrorCode::NotLeaderOrFollower,
-            // It was never initialized, or is deleted.
+            // The state was never initialized, or has been deleted.
             ErrorCode::InvalidRequest | ErrorCode::GroupIdNotFound => ErrorCode::GroupIdNotFound,
             ErrorCode::UnknownTopicOrPartition => error.code,
             other => {
                 self.complain(
                     &other,
-                    "a share partition's state is out of reach: look at __share_group_state",
+                    "cannot access the state of a share partition; check the __share_group_state topic",
                 );
                 if other == ErrorCode::CoordinatorNotAvailable {
                     other

@@ -1,6 +1,8 @@
-//! What a dead letter says (KIP-1191): Kafka's six headers, and the record's key and value if the group wants them.
+//! Builds dead-letter records (KIP-1191): Kafka's six headers, plus the original key and value if the group
+//! is configured to copy them.
 //!
-//! A record that is gone, cannot be read or is too large for the topic has a letter of headers alone: they say where it was.
+//! If the original record is deleted, unreadable or too large for the topic, its dead letter contains only
+//! the headers, which identify its position.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,22 +15,22 @@ use klamm_protocol::time::WallMs;
 
 use crate::broker::share_partitions::partition::LivePartition;
 
-/// What one batch may expand to, as when it was produced.
+/// The maximum decompressed size of one batch, which is the same limit as on produce.
 const DECOMPRESSED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// What [`Letters`] have become.
+/// The result of [`PendingDeadLetters::into_batch`].
 pub(super) struct Written {
     pub(super) batch: Bytes,
-    /// Those that did not fit.
+    /// The dead letters that did not fit.
     pub(super) left: VecDeque<DeadLetters>,
-    /// Of the records that were to be copied, and whose letters have headers alone.
+    /// The offsets of the records that should have been copied, but whose dead letters contain only headers.
     pub(super) bare_offsets: Vec<Offset>,
 }
 
-/// Letters that are to be written.
+/// Dead letters that are waiting to be written.
 pub(super) struct Letters {
     pub(super) live: Arc<LivePartition>,
-    /// Not empty.
+    /// Never empty.
     pub(super) left: VecDeque<DeadLetters>,
     pub(super) copies_records: bool,
     pub(super) batch_bytes_max: usize,
@@ -36,17 +38,18 @@ pub(super) struct Letters {
 }
 
 impl Letters {
-    /// A batch of at least the first. Blocks.
+    /// Builds a batch that contains at least the first dead letter. This blocks.
     pub(super) fn into_batch(mut self) -> Written {
-        let (mut batch, mut rewriter, mut bare_offsets) =
-            (BatchBuilder::new(), BatchRewriter::new(), Vec::new());
+        let mut batch = BatchBuilder::new();
+        let mut rewriter = BatchRewriter::new();
+        let mut bare_offsets = Vec::new();
         'batch: while let Some(first) = self.next_offset() {
             let source = self.source(first);
             let records = source
                 .as_ref()
                 .and_then(|(header, bytes)| rewriter.records(header, bytes, DECOMPRESSED_BYTES_MAX).ok());
             let mut records = records.into_iter().flatten().map_while(Result::ok).peekable();
-            // The source is unpacked once for all letters that rise within it.
+            // Decompress the source batch once for each run of ascending offsets within it.
             let mut within =
                 first..source.as_ref().map_or(first, |(header, _)| header.last_offset().max(first)).plus(1);
             while let Some(offset) = self.next_offset().filter(|offset| within.contains(offset)) {
@@ -64,7 +67,7 @@ impl Letters {
         self.left.front().map(|letters| letters.offsets.start)
     }
 
-    /// The batch that holds `offset`.
+    /// Reads the batch that contains `offset`.
     fn source(&self, offset: Offset) -> Option<(BatchHeader, Vec<u8>)> {
         let view = self.copies_records.then_some(&self.live.log.view)?;
         let region = view.read_checked(offset, view.limits().high_watermark, 0, true, &mut Vec::new());
@@ -72,10 +75,11 @@ impl Letters {
         Some((BatchHeader::parse(&bytes).ok()?, bytes))
     }
 
-    /// Moves the next letter into `batch`, and tells whether `record` is in it; `None` if that is full.
+    /// Moves the next dead letter into `batch`, and returns whether it includes `record`. Returns `None` if
+    /// the batch is full.
     fn push(&mut self, batch: &mut BatchBuilder, record: Option<Record<'_>>) -> Option<bool> {
         let DeadLetters { offsets, delivery_count, reason } = &mut self.left[0];
-        // Consumers of dead letters tell the reasons apart by these texts.
+        // Consumers of dead letters distinguish the reasons by these exact texts.
         let message = match reason {
             Reason::Rejected => "Offset rejected by client.",
             _ => "Offset delivery count exceeded the threshold.",

@@ -1,4 +1,4 @@
-//! What a share partition rests on: its log, and its group's settings.
+//! Looks up what a share partition depends on: its log and its group's settings.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use crate::broker::Broker;
 use crate::broker::share_partitions::sessions::TopicPartition;
 use crate::security::Access;
 
-/// Those of `group` now.
+/// Returns the current rules of `group`.
 pub(crate) fn rules<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Rules {
     ShareConfig::of(&broker.image.load(), group).rules(&broker.layers.load())
 }
 
-/// A partition that is led here, for who may read its topic (F8).
+/// Returns a partition that this broker leads, after checking that the client may read its topic.
 pub(crate) fn led_log<H: Host>(
     broker: &Broker<H>,
     access: Option<&Access>,

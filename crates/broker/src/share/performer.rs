@@ -1,7 +1,7 @@
-//! Does what coordinators want done for share groups: state is initialized and deleted for groups, and the log of each state
-//! shard is cut (T6).
+//! Executes the coordinators' effects for share groups: initializes and deletes share state for groups, and
+//! prunes the log of each state shard.
 //!
-//! What it deliberately does not do: remember anything over a restart, since a group that is loaded asks again.
+//! Nothing is remembered across a restart, because a group repeats its pending effects when it is loaded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::persister;
 use crate::broker::Broker;
 use crate::transactions::chunks::in_chunks;
 
-/// Performs until the broker stops, and ends all share partitions then.
+/// Executes effects until the broker stops, and then closes all share partitions.
 pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
     let performing = async {
         loop {
@@ -39,7 +39,8 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
 }
 
 async fn perform<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
-    // The group gives up after the whole of it, and may want the opposite then.
+    // Start operations only in the first half of the interval. After the full interval the group gives up,
+    // and may then request the opposite operation.
     let patience_ms = broker.layers.load().integer("group.share.initialize.retry.interval.ms").unwrap_or(0);
     let last_begin = broker.host.mono().plus_ms(patience_ms.unsigned_abs() / 2);
     let (group_id, ticket, operations): (_, _, Vec<_>) = match effect {
@@ -53,14 +54,15 @@ async fn perform<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
             (group_id, ticket, partitions.into_iter().map(|of| (of, Operation::Delete)).collect())
         }
     };
-    let (broker, group) = (&broker, &group_id);
+    let broker = &broker;
+    let group = &group_id;
     let failures = operations.into_iter().map(|(of, operation)| async move {
         if broker.host.mono() > last_begin {
             return Some((of, ErrorCode::CoordinatorNotAvailable));
         }
         let key = ShareKey { group: group.clone(), topic: of.0, partition: PartitionIndex(of.1) };
         let operated = persister::operate(broker, &key, operation).await;
-        // On other brokers it finds out when a session takes it up, or by its next write.
+        // Other brokers notice the change when a session adds the partition, or on their next write.
         broker.in_flight.get(&key).inspect(|live| broker.in_flight.remove(live));
         Some((of, operated.err()?.code))
     });
@@ -71,7 +73,8 @@ async fn perform<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
 
 async fn prune<H: Host>(broker: &Broker<H>) {
     let shards = &broker.coordinators.shares;
-    // By partition and leader epoch: below which offset nothing is needed, once the log is durable up to which.
+    // For each partition and leader epoch: the offset below which records can be deleted, and the offset up
+    // to which the log must first be durable.
     let mut planned = BTreeMap::new();
     loop {
         broker.host.sleep_until(broker.host.mono().plus_ms(shards.settings().prune_interval_ms)).await;
@@ -81,7 +84,8 @@ async fn prune<H: Host>(broker: &Broker<H>) {
             let of = (log.topic_id, log.index, log.leader_epoch());
             let Ok(needed_from) = shard.answer(share_state::needed_from()).await else { continue };
             let limits = log.view.limits();
-            // A snapshot in the page cache replaces none on the disk: a power cut would take both.
+            // A snapshot that is only in the page cache cannot replace one on disk, because a power loss
+            // would lose both.
             for (to, end) in earlier.get(&of).copied().into_iter().chain([(needed_from, limits.end.offset)]) {
                 if end > limits.durable.offset {
                     planned.entry(of).or_insert((to, end));
@@ -93,11 +97,14 @@ async fn prune<H: Host>(broker: &Broker<H>) {
     }
 }
 
-/// A start that does not know of it replays a little more.
+/// Deletes the records below `to`. If the deletion is lost in a crash, the next startup only replays a little
+/// more.
 async fn cut<H: Host>(broker: &Broker<H>, log: &Arc<Partition>, to: Offset) {
     let delay_ms =
         broker.topics.load().by_id(log.topic_id).map_or(0, |topic| delete_delay_ms(&topic.config.load()));
-    let (of, removals, now) = (log.clone(), broker.removals.clone(), broker.host.wall());
+    let of = log.clone();
+    let removals = broker.removals.clone();
+    let now = broker.host.wall();
     let cut = log.with_log_offloaded(&broker.host, move |log| {
         let removal = of.dir().reserve.with_room(LogError::is_full, || log.delete_records(to, now))?;
         removals.leave(of, removal, delay_ms);
@@ -105,6 +112,6 @@ async fn cut<H: Host>(broker: &Broker<H>, log: &Arc<Partition>, to: Offset) {
     });
     if let Some(Err(error)) = cut.await {
         log.dir().note(&error);
-        tracing::warn!(topic = %log.topic, partition = %log.index, %error, "cannot delete share groups' older state");
+        tracing::warn!(topic = %log.topic, partition = %log.index, %error, "failed to delete old share group state");
     }
 }

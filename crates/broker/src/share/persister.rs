@@ -1,6 +1,7 @@
-//! Reaches the share coordinator of a share partition, on this broker or on another.
+//! Sends operations to the share coordinator of a share partition, on this broker or another.
 //!
-//! Every operation may be done twice, so it is tried again for as long as the coordinator moves, loads or cannot write.
+//! Every operation is idempotent, so it is retried while the coordinator is moving, loading or unable to
+//! write.
 
 use std::sync::Arc;
 
@@ -14,25 +15,28 @@ use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::coordinator::SHARE_STATE_TOPIC;
 
-/// The first pause between two tries, short because a new group's first member waits for a shard that loads; it doubles.
+/// The initial retry delay, which doubles on each attempt. It is short because a new group's first member is
+/// waiting for a shard to load.
 const RETRY_MS_MIN: u64 = 2;
 const RETRY_MS_MAX: u64 = 250;
 
-/// COORDINATOR_NOT_AVAILABLE once `share.coordinator.write.timeout.ms` is over: it may have happened all the same.
+/// Executes `operation`, with retries. Returns `COORDINATOR_NOT_AVAILABLE` once
+/// `share.coordinator.write.timeout.ms` has elapsed, in which case the operation may still have taken effect.
 pub(crate) async fn operate<H: Host>(
     broker: &Arc<Broker<H>>,
     key: &ShareKey,
     operation: Operation,
 ) -> Operated {
     let trying = async {
-        let (name, mut pause_ms) = (key.to_string(), RETRY_MS_MIN);
+        let name = key.to_string();
+        let mut pause_ms = RETRY_MS_MIN;
         loop {
             let operated = match broker.coordinators.shares.leader_of(&name) {
                 Some(node) if node == broker.config.node_id => {
                     ask_shard(broker, &name, key, operation.clone()).await
                 }
                 Some(node) if node.0 >= 0 => remote::operate(broker, node, key, operation.clone()).await,
-                // Without the topic nobody has any state.
+                // If the state topic does not exist, there is no state.
                 None if matches!(operation, Operation::Delete | Operation::Summarize) => {
                     Ok(ShareState::default())
                 }
@@ -52,7 +56,8 @@ pub(crate) async fn operate<H: Host>(
     in_time(broker, trying).await
 }
 
-/// Once, and only if the coordinator is here: for other brokers.
+/// Executes `operation` once, and only if the coordinator is on this broker. This serves requests from other
+/// brokers.
 pub(crate) async fn operate_here<H: Host>(
     broker: &Broker<H>,
     key: ShareKey,
@@ -61,7 +66,8 @@ pub(crate) async fn operate_here<H: Host>(
     in_time(broker, ask_shard(broker, &key.to_string(), &key, operation)).await
 }
 
-/// `__share_group_state` (T1). Its coordinators cut it themselves.
+/// Describes the `__share_group_state` topic. It has no retention, because its coordinators prune it
+/// themselves.
 pub(crate) fn state_topic(config: &BrokerConfig) -> NewTopic {
     let shape = &config.share_coordinator_state_topic;
     let configs = [
@@ -71,11 +77,12 @@ pub(crate) fn state_topic(config: &BrokerConfig) -> NewTopic {
         ("retention.ms", "-1"),
         ("segment.bytes", &shape.segment_bytes.to_string()),
     ];
-    let (partition_count, replication_factor) = (shape.num_partitions, shape.replication_factor);
+    let partition_count = shape.num_partitions;
+    let replication_factor = shape.replication_factor;
     NewTopic { partition_count, replication_factor, ..new_topic(SHARE_STATE_TOPIC, &configs) }
 }
 
-/// With the broker's defaults.
+/// Describes a topic with the broker's default partition count and replication factor.
 pub(super) fn new_topic(name: &str, configs: &[(&str, &str)]) -> NewTopic {
     NewTopic {
         name: name.to_owned(),
@@ -86,7 +93,7 @@ pub(super) fn new_topic(name: &str, configs: &[(&str, &str)]) -> NewTopic {
     }
 }
 
-/// Creates a topic unless it is there. Why it is not there then, the log says.
+/// Creates a topic unless it exists. A failure is only logged.
 pub(super) async fn create_topic<H: Host>(broker: &Broker<H>, topic: NewTopic) {
     if broker.image.load().topic_by_name(&topic.name).is_some() {
         return;
@@ -118,7 +125,7 @@ async fn in_time<H: Host>(broker: &Broker<H>, work: impl Future<Output = Operate
         broker.host.sleep_until(broker.host.mono().plus_ms(timeout_ms)).await;
     };
     tokio::select! { biased;
-        operated = work => operated,
+        result = work => result,
         () = late => Err(ErrorCode::CoordinatorNotAvailable.into()),
     }
 }
@@ -130,7 +137,7 @@ fn is_passing<H: Host>(broker: &Broker<H>, key: &ShareKey, error: ErrorCode) -> 
         | ErrorCode::NotCoordinator
         | ErrorCode::NetworkException
         | ErrorCode::RequestTimedOut => true,
-        // The other broker has not heard of it yet.
+        // The other broker may not have received the partition's metadata yet.
         ErrorCode::UnknownTopicOrPartition => {
             broker.image.load().partition(key.topic, key.partition).is_some()
         }

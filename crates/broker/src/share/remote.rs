@@ -1,6 +1,6 @@
-//! Operations on share state as requests to another broker, Klamm's or Kafka's.
+//! Sends share state operations as requests to another broker, which may run Klamm or Kafka.
 //!
-//! What it deliberately does not do: find the coordinator, try again.
+//! This module does not locate the coordinator, and does not retry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use tokio::sync::oneshot;
 use crate::broker::Broker;
 use crate::broker::share_partitions::outbox::{Lane, Outgoing};
 
-/// By topic and partition.
-type Answers = BTreeMap<(Uuid, i32), Operated>;
+/// The result of each operation, by topic id and partition.
+type OperationResults = BTreeMap<(Uuid, i32), Operated>;
 
-/// What `node` answers; NETWORK_EXCEPTION if that is nothing.
+/// Executes `operation` on `node`. Returns `NETWORK_EXCEPTION` if no response arrives.
 pub(super) async fn operate<H: Host>(
     broker: &Arc<Broker<H>>,
     node: NodeId,
@@ -54,28 +54,30 @@ pub(super) async fn operate<H: Host>(
 
 async fn send<H: Host>(broker: &Broker<H>, lane: &Lane) {
     let mut all = broker.in_flight.outbox.take(lane);
-    // An answer names a partition once: a second asker hears nothing, and comes again.
+    // A response lists each partition only once. A second caller for the same partition gets no result, and
+    // retries.
     all.sort_by(|one, other| one.key.cmp(&other.key));
     all.dedup_by(|one, other| one.key == other.key);
     let mut answers = exchange(broker, lane, &all).await.unwrap_or_default();
     for Outgoing { key, asker, .. } in all {
         if let Some(answer) = answers.remove(&(key.topic.0, key.partition.0)) {
-            // Whoever asked may have gone.
+            // The caller may have gone away.
             let _ = asker.send(answer);
         }
     }
 }
 
-/// The five APIs differ in their names, in the fields of a partition that is asked for, and in those of its result.
+/// Generates `exchange`. The five APIs differ only in their names and in the per-partition fields of their
+/// requests and responses.
 macro_rules! exchange {
     ($($operation:pat => $api:ident::{$request:ident, $topic:ident} { $($field:ident: $value:expr),* },
         |$result:pat_param| $state:expr;)*) => {
-        #[allow(unused_variables, reason = "the first operation only tells the API")]
-        async fn exchange<H: Host>(broker: &Broker<H>, lane: &Lane, all: &[Outgoing]) -> Option<Answers> {
-            let mut answers = Answers::new();
+        #[allow(unused_variables, reason = "the first operation is matched only to select the API")]
+        async fn exchange<H: Host>(broker: &Broker<H>, lane: &Lane, all: &[Outgoing]) -> Option<OperationResults> {
+            let mut results = OperationResults::new();
             match &all.first()?.operation {$($operation => {
                 let partition = |outgoing: &Outgoing| {
-                    let $operation = &outgoing.operation else { unreachable!("a lane is of one API") };
+                    let $operation = &outgoing.operation else { unreachable!("all operations in a batch use the same API") };
                     let partition = outgoing.key.partition.0;
                     $api::PartitionData { partition, $($field: $value,)* ..Default::default() }
                 };
@@ -90,12 +92,12 @@ macro_rules! exchange {
                     for result in topic.partitions {
                         let $result = &result;
                         let message = result.error_message.as_ref().map(Into::into);
-                        let answer = ErrorCode::check(result.error_code).map_err(|code| ApiError { code, message });
-                        answers.insert((topic.topic_id, result.partition), answer.map(|()| $state));
+                        let outcome = ErrorCode::check(result.error_code).map_err(|code| ApiError { code, message });
+                        results.insert((topic.topic_id, result.partition), outcome.map(|()| $state));
                     }
                 }
             })*}
-            Some(answers)
+            Some(results)
         }
     };
 }

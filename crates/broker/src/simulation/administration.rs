@@ -1,4 +1,5 @@
-//! What one node without an authorizer answers where Kafka's tools and consoles ask, as Kafka 4.4.0 does.
+//! Checks that a single node without an authorizer responds to the admin requests of Kafka's tools and
+//! consoles as Kafka 4.4.0 does.
 
 use klamm_protocol::messages::alter_client_quotas::AlterClientQuotasRequest;
 use klamm_protocol::messages::alter_partition_reassignments::{
@@ -32,7 +33,7 @@ use klamm_protocol::messages::update_features::{FeatureUpdateKey, UpdateFeatures
 use super::versions::all_versions;
 use super::*;
 
-/// Sends all of it in all versions, to a broker with a topic `t` of one partition.
+/// Sends every admin request in every version to a broker that has a topic `t` with one partition.
 pub(super) async fn administration(client: &mut Client, tried: &mut Vec<i16>) {
     all_versions(client, tried, |_| DescribeAclsRequest::default()).await;
     all_versions(client, tried, |_| CreateAclsRequest { creations: vec![AclCreation::default(); 2] }).await;
@@ -112,7 +113,7 @@ fn quorum_of(topic: &str) -> DescribeQuorumRequest {
 }
 
 #[test]
-fn a_partition_is_where_it_can_be_and_led_by_whom_it_can() {
+fn reassignments_and_elections_on_a_single_node_return_kafkas_errors() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -142,7 +143,7 @@ fn a_partition_is_where_it_can_be_and_led_by_whom_it_can() {
 }
 
 #[test]
-fn the_quorum_is_this_node_and_resources_are_listed() {
+fn describes_the_single_node_quorum_and_lists_config_resources() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -160,7 +161,7 @@ fn the_quorum_is_this_node_and_resources_are_listed() {
 }
 
 #[test]
-fn m3_cve_2026_111073_a_push_is_bounded_packed_and_unpacked() {
+fn telemetry_push_size_is_limited_before_and_after_decompression_cve_2026_111073() {
     use klamm_protocol::records::{Codec, Scratch, compress};
     klamm_host::sim::run(1, |host| async move {
         let running = super::start(&host).await;
@@ -179,8 +180,8 @@ fn m3_cve_2026_111073_a_push_is_bounded_packed_and_unpacked() {
             for (bytes, error) in
                 [(1 << 20, ErrorCode::InvalidRecord), ((1 << 20) + 1, ErrorCode::TelemetryTooLarge)]
             {
-                let (told, mut packed) =
-                    (client.call(&GetTelemetrySubscriptionsRequest::default(), 0).await, Vec::new());
+                let told = client.call(&GetTelemetrySubscriptionsRequest::default(), 0).await;
+                let mut packed = Vec::new();
                 compress(codec, 1, &vec![0; bytes], &mut packed, &mut Scratch::default());
                 let push = PushTelemetryRequest {
                     client_instance_id: told.client_instance_id,

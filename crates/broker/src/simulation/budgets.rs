@@ -1,4 +1,4 @@
-//! The memory for responses, and requests that would multiply what the broker holds.
+//! Tests of the response memory budget, and of requests that would multiply the broker's memory use.
 
 use klamm_protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use klamm_protocol::messages::describe_log_dirs::{DescribableLogDirTopic, DescribeLogDirsRequest};
@@ -7,10 +7,10 @@ use klamm_protocol::records::Codec;
 use super::*;
 use crate::request::limits::fair::Holding;
 
-/// One request may have about 2,000 items, and all connections together twice as many.
+/// This allows about 2,000 items in one request, and twice as many across all connections.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// With the topic `t` of two partitions.
+/// Runs `scenario` against a broker with a small response budget and a topic `t` with two partitions.
 fn with_small_budget(scenario: impl AsyncFnOnce(&Broker<SimHost>, &dyn Fn() -> Client)) {
     sim::run(1, |host| async move {
         let running =
@@ -20,14 +20,15 @@ fn with_small_budget(scenario: impl AsyncFnOnce(&Broker<SimHost>, &dyn Fn() -> C
     });
 }
 
-/// As the owner of the tests' clients; it becomes stale after two seconds.
+/// Reserves all response memory under the same owner as the test clients. The holding becomes stale after two
+/// seconds.
 fn take_all_memory(broker: &Broker<SimHost>) -> Holding {
     let mut holding = broker.response_memory.holding(broker.host.ip().to_string().into());
     assert!(holding.try_grow(2 * RESPONSE_BYTES_MAX, broker.host.mono(), false));
     holding
 }
 
-/// It names one empty partition `count` times.
+/// Builds a fetch that lists one empty partition `count` times.
 fn long_poll(count: usize, max_wait_ms: i32) -> FetchRequest {
     let mut request = fetch_request("t", 0, 0, max_wait_ms);
     request.topics[0].partitions = vec![request.topics[0].partitions[0].clone(); count];
@@ -44,7 +45,7 @@ fn a_large_request_waits_for_memory_and_small_ones_do_not() {
         let mut client = connect();
         client.send(&long_poll(1_800, 0), 11).await;
         tokio::select! {
-            _ = client.receive() => panic!("it was answered without memory"),
+            _ = client.receive() => panic!("the request was served although no memory was available"),
             () = broker.host.sleep_until(began.plus_ms(1_000)) => drop(all),
         }
         assert!(client.receive().await.is_some());
@@ -54,7 +55,7 @@ fn a_large_request_waits_for_memory_and_small_ones_do_not() {
 }
 
 #[test]
-fn a_fetch_that_waits_gives_back_what_its_request_had_reserved() {
+fn a_waiting_fetch_releases_the_memory_reserved_for_its_request() {
     with_small_budget(async |broker, connect| {
         let mut client = connect();
         client.send(&long_poll(1_800, i32::MAX), 11).await;
@@ -64,7 +65,7 @@ fn a_fetch_that_waits_gives_back_what_its_request_had_reserved() {
 }
 
 #[test]
-fn pipelined_large_produce_requests_give_their_memory_back() {
+fn pipelined_large_produce_requests_release_their_memory() {
     with_small_budget(async |broker, connect| {
         let mut client = connect();
         let mut request = produce_request("t", 0, batch(&["a"]));
@@ -82,9 +83,10 @@ fn pipelined_large_produce_requests_give_their_memory_back() {
 }
 
 #[test]
-fn a_crowd_of_stalled_requests_does_not_delay_another_address() {
+fn many_stalled_requests_do_not_delay_another_address() {
     sim::run_world(1, |world| async move {
-        let [host, other] = ["broker", "other"].map(|name| world.start(name, Arc::default()));
+        let host = world.start("broker", Arc::default());
+        let other = world.start("other", Arc::default());
         let settings = [
             "socket.request.max.bytes=1000000",
             "queued.max.request.bytes=1000000",
@@ -109,7 +111,7 @@ fn a_crowd_of_stalled_requests_does_not_delay_another_address() {
 }
 
 #[test]
-fn a_topic_that_is_named_again_is_described_once() {
+fn a_repeated_topic_is_described_once() {
     with_small_budget(async |broker, connect| {
         let topic_id = broker.image.load().topic_by_name("t").unwrap().id.0;
         let alias = |index: i32| MetadataRequestTopic { topic_id, name: Some(index.to_string().into()) };
@@ -124,7 +126,7 @@ fn a_topic_that_is_named_again_is_described_once() {
 }
 
 #[test]
-fn configurations_beyond_the_budget_are_refused_and_existing_topics_never() {
+fn describe_configs_rejects_resources_beyond_the_budget_except_existing_topics() {
     with_small_budget(async |_, connect| {
         let resource = |resource_type, name: &'static str| DescribeConfigsResource {
             resource_type,
@@ -176,7 +178,7 @@ fn recompression_waits_for_memory_and_a_request_grows_by_no_more_than_the_limit(
 }
 
 #[test]
-fn incremental_fetches_that_wait_count_with_their_sessions_and_make_way_by_answering() {
+fn waiting_incremental_fetches_are_charged_for_their_sessions_and_respond_when_evicted() {
     with_small_budget(async |broker, connect| {
         connect().create_topic("wide", 3_000).await;
         let half = |session_id, session_epoch: i32| {
@@ -206,14 +208,17 @@ fn incremental_fetches_that_wait_count_with_their_sessions_and_make_way_by_answe
             waiting.push(client);
         }
         assert_eq!(broker.response_memory.used(), 5 * 3_000 * 128);
-        assert!(waiting[5].receive().await.is_some(), "it found no room");
+        assert!(
+            waiting[5].receive().await.is_some(),
+            "a fetch that gets no memory should respond immediately"
+        );
         connect().call(&long_poll(1_800, 0), 11).await;
-        assert!(waiting[0].receive().await.is_some(), "it was evicted");
+        assert!(waiting[0].receive().await.is_some(), "an evicted fetch should respond");
     });
 }
 
 #[test]
-fn a_name_that_no_topic_can_have_opens_no_fetch_session() {
+fn an_overlong_topic_name_opens_no_fetch_session() {
     with_small_budget(async |_, connect| {
         for (name_bytes, has_session) in [(249, true), (250, false)] {
             let request =

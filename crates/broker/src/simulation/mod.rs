@@ -1,6 +1,6 @@
-//! The whole broker on one thread, with simulated time, network and disk.
+//! Runs the whole broker on one thread, with simulated time, network and disk.
 //!
-//! Same seed, same trace: that is what makes a failure found here repeatable.
+//! The same seed always produces the same trace, so every failure found here is reproducible.
 
 mod administration;
 mod budgets;
@@ -72,7 +72,8 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn connect(host: &SimHost, running: &Running<SimHost>) -> Self {
-        let transport = host.connect_client(running.addresses()[0].1).expect("the broker listens");
+        let transport =
+            host.connect_client(running.addresses()[0].1).expect("the broker should be listening");
         Self { transport, inbox: BytesMut::new(), next_correlation_id: 1 }
     }
 
@@ -80,8 +81,16 @@ impl Client {
         let mut queue = OutQueue::default();
         queue.push(OutPart::Bytes(bytes));
         while !queue.is_empty() {
-            if self.transport.try_send(&mut queue, usize::MAX).expect("connected").is_full {
-                self.transport.ready(Interest { read: false, write: true }).await.expect("connected");
+            if self
+                .transport
+                .try_send(&mut queue, usize::MAX)
+                .expect("the client should be connected")
+                .is_full
+            {
+                self.transport
+                    .ready(Interest { read: false, write: true })
+                    .await
+                    .expect("the client should be connected");
             }
         }
     }
@@ -89,12 +98,13 @@ impl Client {
     pub(crate) async fn send<R: Request>(&mut self, request: &R, version: i16) -> i32 {
         let correlation_id = self.next_correlation_id;
         self.next_correlation_id += 1;
-        let frame = wire::encode_request(request, version, correlation_id, Some("sim")).expect("encodes");
+        let frame = wire::encode_request(request, version, correlation_id, Some("sim"))
+            .expect("the request should encode");
         self.send_bytes(frame).await;
         correlation_id
     }
 
-    /// The next frame, or `None` when the broker has closed.
+    /// Returns the next frame, or `None` if the broker has closed the connection.
     pub(crate) async fn receive(&mut self) -> Option<Bytes> {
         loop {
             if let Some(length) = self.inbox.first_chunk::<4>().map(|head| u32::from_be_bytes(*head) as usize)
@@ -107,17 +117,20 @@ impl Client {
             match self.transport.try_read(&mut self.inbox) {
                 Ok(0) => return None,
                 Ok(_) => {}
-                Err(_) => {
-                    self.transport.ready(Interest { read: true, write: false }).await.expect("connected")
-                }
+                Err(_) => self
+                    .transport
+                    .ready(Interest { read: true, write: false })
+                    .await
+                    .expect("the client should be connected"),
             }
         }
     }
 
     pub(crate) async fn call<R: Request>(&mut self, request: &R, version: i16) -> R::Response {
         let correlation_id = self.send(request, version).await;
-        let frame = self.receive().await.expect("answered");
-        let (answered, body) = wire::decode_response(frame, R::API_KEY, version).expect("decodes");
+        let frame = self.receive().await.expect("the broker should respond");
+        let (answered, body) =
+            wire::decode_response(frame, R::API_KEY, version).expect("the response should decode");
         assert_eq!(answered, correlation_id);
         body
     }
@@ -198,29 +211,32 @@ pub(crate) fn values(response: &FetchResponse) -> Vec<String> {
     };
     let mut values = Vec::new();
     for scanned in scan_batches(bytes) {
-        let Ok(Scanned::Batch(batch)) = scanned else { panic!("a whole batch of magic 2") };
+        let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
         for record in RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]) {
-            let record = record.expect("a valid record");
-            values.push(String::from_utf8(record.value.expect("a value").to_vec()).expect("text"));
+            let record = record.expect("the record should be valid");
+            values.push(
+                String::from_utf8(record.value.expect("the record should have a value").to_vec())
+                    .expect("the value should be UTF-8"),
+            );
         }
     }
     values
 }
 
 pub(crate) async fn start(host: &SimHost) -> Running<SimHost> {
-    try_start(host).await.expect("starts")
+    try_start(host).await.expect("the broker should start")
 }
 
 pub(crate) async fn try_start(host: &SimHost) -> Result<Running<SimHost>, StartError> {
     start_with(host, &[]).await
 }
 
-/// Starts with these properties over those of every simulation.
+/// Starts a broker with `overrides` added to the properties that every simulation uses.
 pub(crate) async fn start_with(host: &SimHost, more: &[String]) -> Result<Running<SimHost>, StartError> {
     let mut set = vec!["klamm.http.listener=".to_owned(), "log.dirs=/data".to_owned()];
     set.extend_from_slice(more);
     let sources = Sources { set, ..Default::default() };
-    let loaded = config::load(&sources, None).expect("a valid configuration");
+    let loaded = config::load(&sources, None).expect("the configuration should be valid");
     Broker::start(host.clone(), loaded.config).await
 }
 
@@ -229,30 +245,31 @@ async fn scenario(host: SimHost) -> Vec<String> {
     let mut producer = Client::connect(&host, &running);
     producer.create_topic("t", 2).await;
     let mut consumer = Client::connect(&host, &running);
-    // Parks: nothing is there yet.
+    // This fetch waits, because the partition is empty.
     consumer.send(&fetch_request("t", 0, 0, 10_000), 11).await;
     host.sleep_until(MonoMs(host.mono().0 + 50)).await;
     let response = producer.call(&produce_request("t", 0, batch(&["a", "b"])), 9).await;
     assert_eq!(base_offset(&response), 0);
-    let frame = consumer.receive().await.expect("woken");
-    let (_, fetched) =
-        wire::decode_response::<FetchResponse>(frame, FetchRequest::API_KEY, 11).expect("decodes");
+    let frame = consumer.receive().await.expect("the produce should wake the fetch");
+    let (_, fetched) = wire::decode_response::<FetchResponse>(frame, FetchRequest::API_KEY, 11)
+        .expect("the response should decode");
     let mut seen = values(&fetched);
-    // Pipelined: two appends and a fetch behind them, answered in order.
+    // Pipeline two appends and a fetch. The responses must arrive in order.
     producer.send(&produce_request("t", 0, batch(&["c"])), 9).await;
     producer.send(&produce_request("t", 0, batch(&["d"])), 9).await;
     producer.send(&fetch_request("t", 0, 2, 0), 11).await;
     for expected in [2, 3] {
-        let frame = producer.receive().await.expect("answered");
-        let (_, body) = wire::decode_response(frame, ProduceRequest::API_KEY, 9).expect("decodes");
+        let frame = producer.receive().await.expect("the broker should respond");
+        let (_, body) =
+            wire::decode_response(frame, ProduceRequest::API_KEY, 9).expect("the response should decode");
         assert_eq!(base_offset(&body), expected);
     }
-    let frame = producer.receive().await.expect("answered");
-    let (_, fetched) =
-        wire::decode_response::<FetchResponse>(frame, FetchRequest::API_KEY, 11).expect("decodes");
+    let frame = producer.receive().await.expect("the broker should respond");
+    let (_, fetched) = wire::decode_response::<FetchResponse>(frame, FetchRequest::API_KEY, 11)
+        .expect("the response should decode");
     seen.extend(values(&fetched));
     drop((producer, consumer));
-    assert!(running.stop().await, "stops cleanly");
+    assert!(running.stop().await, "the broker should stop cleanly");
     seen
 }
 
@@ -263,18 +280,18 @@ fn base_offset(response: &ProduceResponse) -> i64 {
 }
 
 #[test]
-fn one_seed_gives_one_trace_and_another_seed_another() {
+fn the_seed_determines_the_trace() {
     let (seen, trace) = sim::run(7, scenario);
     assert_eq!(seen, ["a", "b", "c", "d"]);
     let (again, trace_again) = sim::run(7, scenario);
     assert_eq!(seen, again);
     assert_eq!(trace, trace_again);
     let (_, other) = sim::run(8, scenario);
-    assert_ne!(trace, other, "the seed decides delays");
+    assert_ne!(trace, other, "a different seed should give different delays");
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_stop_and_after_a_kill() {
+fn acknowledged_records_survive_a_shutdown_and_a_kill() {
     let disk = Arc::new(MemoryDisk::default());
     let first = |host: SimHost| async move {
         let running = start(&host).await;
@@ -292,10 +309,10 @@ fn what_was_acknowledged_is_there_after_a_stop_and_after_a_kill() {
         let mut client = Client::connect(&host, &running);
         client.call(&produce_request("t", 0, batch(&["b"])), 9).await;
         new_producer_id(&mut client).await.producer_id
-        // Dropped here: as a kill, nothing is closed.
+        // Dropping the broker here simulates a kill, because nothing is closed.
     };
     let (second_id, _) = sim::run_on(2, disk.clone(), second);
-    assert!(second_id > first_id, "a producer id is never given twice");
+    assert!(second_id > first_id, "a producer id must never be reused");
     let third = |host: SimHost| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -304,11 +321,11 @@ fn what_was_acknowledged_is_there_after_a_stop_and_after_a_kill() {
     };
     let ((seen, epoch), _) = sim::run_on(3, disk, third);
     assert_eq!(seen, ["a", "b"]);
-    assert!(epoch >= 2, "every start raises the leader epoch, {epoch} after two restarts");
+    assert!(epoch >= 2, "every startup should raise the leader epoch, but it is {epoch} after two restarts");
 }
 
 #[test]
-fn a_waiting_fetch_is_answered_when_the_broker_stops() {
+fn a_waiting_fetch_completes_when_the_broker_stops() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -317,8 +334,8 @@ fn a_waiting_fetch_is_answered_when_the_broker_stops() {
         host.sleep_until(host.mono().plus_ms(50)).await;
         let begun = host.mono();
         assert!(running.stop().await);
-        assert!(host.mono().since_ms(begun) < 1_000, "the stop waited for the fetch");
-        assert!(client.receive().await.is_some(), "an answer without records");
+        assert!(host.mono().since_ms(begun) < 1_000, "the shutdown should not wait for the fetch");
+        assert!(client.receive().await.is_some(), "the fetch should get an empty response");
     });
 }
 
@@ -335,9 +352,10 @@ async fn leader_epoch(client: &mut Client) -> i32 {
     client.call(&request, 9).await.topics[0].partitions[0].leader_epoch
 }
 
-/// Clients ask again, and one that gives a record less time than that must see it expire, as with Kafka.
+/// As with Kafka, clients have to retry the Metadata request, and a record whose timeout is shorter than that
+/// retry must expire.
 #[test]
-fn a_topic_created_on_the_way_is_there_for_the_second_question() {
+fn an_auto_created_topic_appears_in_the_second_metadata_response() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -353,7 +371,7 @@ fn a_topic_created_on_the_way_is_there_for_the_second_question() {
 }
 
 #[test]
-fn a_minute_later_recovery_would_begin_behind_what_was_written() {
+fn the_recovery_point_is_checkpointed_within_a_minute() {
     let disk = Arc::new(MemoryDisk::default());
     let ((), _) = sim::run_on(1, disk.clone(), |host| async move {
         let running = start(&host).await;
@@ -362,25 +380,28 @@ fn a_minute_later_recovery_would_begin_behind_what_was_written() {
         client.call(&produce_request("t", 0, batch(&["a", "b", "c"])), 9).await;
         host.sleep_until(MonoMs(host.mono().0 + 61_000)).await;
     });
-    let file = disk.read_file("/data/recovery-point-offset-checkpoint".as_ref(), 1_000).expect("is there");
+    let file = disk
+        .read_file("/data/recovery-point-offset-checkpoint".as_ref(), 1_000)
+        .expect("the checkpoint should exist");
     assert_eq!(String::from_utf8_lossy(&file), "0\n1\nt 0 3\n");
 }
 
 #[test]
-fn a_snapshot_bounds_the_metadata_that_a_start_replays() {
+fn a_snapshot_bounds_the_metadata_replayed_at_startup() {
     let disk = Arc::new(MemoryDisk::default());
     let bounded = ["metadata.log.max.record.bytes.between.snapshots=4000".to_owned()];
     let names = || (0..60).map(|number| format!("topic-{number}"));
     let ((), _) = sim::run_on(1, disk.clone(), |host| async move {
-        let running = start_with(&host, &bounded).await.expect("starts");
+        let running = start_with(&host, &bounded).await.expect("the broker should start");
         let mut client = Client::connect(&host, &running);
         for name in names() {
             client.create_topic(&name, 1).await;
         }
     });
-    let found = disk.list_dir("/data/__cluster_metadata-0".as_ref()).expect("is there");
+    let found =
+        disk.list_dir("/data/__cluster_metadata-0".as_ref()).expect("the metadata directory should exist");
     let snapshots: Vec<_> = found.iter().filter(|entry| entry.name.ends_with(".checkpoint")).collect();
-    assert_eq!(snapshots.len(), 2, "the newest and one in reserve: {snapshots:?}");
+    assert_eq!(snapshots.len(), 2, "expected the newest snapshot and one fallback: {snapshots:?}");
     let (seen, _) = sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -396,7 +417,7 @@ fn a_snapshot_bounds_the_metadata_that_a_start_replays() {
 }
 
 #[test]
-fn the_limit_of_connections_follows_its_configuration() {
+fn max_connections_can_be_changed_dynamically() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut first = Client::connect(&host, &running);
@@ -418,18 +439,18 @@ fn the_limit_of_connections_follows_its_configuration() {
         second.send(&asked, 2).await;
         let later = host.mono().plus_ms(3_000);
         tokio::select! { biased;
-            _ = second.receive() => panic!("one too many"),
+            _ = second.receive() => panic!("a connection beyond the limit was served"),
             () = host.sleep_until(later) => {}
         }
         let mut request = request;
         request.resources[0].configs[0].value = Some("2".into());
         first.call(&request, 1).await;
-        assert!(second.receive().await.is_some(), "there is room by now");
+        assert!(second.receive().await.is_some(), "the raised limit should admit the connection");
     });
 }
 
 #[test]
-fn a_fetch_waits_although_one_of_its_topics_is_unknown() {
+fn a_fetch_waits_even_if_one_of_its_topics_is_unknown() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -438,11 +459,14 @@ fn a_fetch_waits_although_one_of_its_topics_is_unknown() {
         request.topics.extend(fetch_request("gone", 0, 0, 500).topics);
         let began = host.mono();
         let both = client.call(&request, 11).await;
-        assert!(host.mono().since_ms(began) >= 500, "it would be asked again in a loop");
+        assert!(
+            host.mono().since_ms(began) >= 500,
+            "an immediate response would make the client fetch in a tight loop"
+        );
         assert_eq!(both.responses[1].partitions[0].error_code, 3, "UNKNOWN_TOPIC_OR_PARTITION");
         let began = host.mono();
         let alone = client.call(&fetch_request("gone", 0, 0, 500), 11).await;
-        assert!(host.mono().since_ms(began) < 500, "there is nothing to wait for");
+        assert!(host.mono().since_ms(began) < 500, "a fetch of only unknown topics should not wait");
         assert_eq!(alone.responses[0].partitions[0].error_code, 3);
     });
 }
@@ -464,7 +488,11 @@ fn an_idempotent_retry_is_stored_once() {
             produce_request("t", 0, builder.build())
         };
         assert_eq!(base_offset(&client.call(&numbered(0), 9).await), 0);
-        assert_eq!(base_offset(&client.call(&numbered(0), 9).await), 0, "a duplicate gets the first answer");
+        assert_eq!(
+            base_offset(&client.call(&numbered(0), 9).await),
+            0,
+            "a duplicate should get the original offset"
+        );
         assert_eq!(base_offset(&client.call(&numbered(1), 9).await), 1);
         let gap = client.call(&numbered(5), 9).await;
         assert_eq!(gap.responses[0].partition_responses[0].error_code, 45, "OUT_OF_ORDER_SEQUENCE_NUMBER");
